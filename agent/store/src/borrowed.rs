@@ -1,5 +1,5 @@
-//! Blobs that a container runtime keeps on this node, and that are given to others from there. Nothing of them is copied, and nothing
-//! there is written.
+//! Blobs that a container runtime keeps on this node, and that are given to others from there. Only the blobs of kept images are
+//! copied, and nothing there is written.
 //!
 //! Before that a blob is read once: the whole is compared with its name, and the digests of its pieces go into a journal of ours,
 //! which the next start goes by. From then on it is a blob like others, but takes no room, is not evicted, and is gone when the
@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use darter_common::lock::lock;
@@ -20,8 +21,8 @@ use super::blob::Blob;
 use super::directory::Place;
 use super::error::StoreError;
 use super::partial::Files;
-use super::verify::Whole;
-use super::{Context, Store, journal, listing};
+use super::verify::{self, Whole};
+use super::{Context, Store, in_use, journal, listing};
 
 /// Blobs of a runtime that are offered: those of some hundred images. What came last goes first, and others stay the runtime's alone.
 const BORROWED_MAX: usize = 4096;
@@ -58,7 +59,7 @@ impl Store {
         };
         {
             let index = lock(&self.index);
-            names.retain(|digest| !index.contains_key(&TaskId::blob(*digest)));
+            names.retain(|digest| index.get(&TaskId::blob(*digest)).is_none_or(is_abandoned));
         }
         let (mut found, mut unreadable) = (Vec::new(), None);
         for digest in names {
@@ -126,8 +127,15 @@ impl Store {
     ) -> Result<bool, StoreError> {
         let directory = &self.context.directory;
         let _disk = lock(&self.context.disk);
-        if lock(&self.index).contains_key(&task) {
-            return Ok(false);
+        let abandoned = {
+            let mut index = lock(&self.index);
+            if !index.get(&task).is_none_or(is_abandoned) {
+                return Ok(false);
+            }
+            index.remove(&task)
+        };
+        if let Some(partial) = abandoned {
+            self.erase(&partial);
         }
         let mut bytes = journal::header(&task, &geometry);
         for (piece, proof) in proofs {
@@ -139,6 +147,59 @@ impl Store {
         let blob = known(&self.context, task, geometry);
         lock(&self.index).insert(task, Arc::new(blob));
         Ok(true)
+    }
+
+    /// Copies a blob of the runtime into the cache, so that it stays when the runtime deletes it. Readers go on meanwhile. Any other
+    /// blob stays as it is.
+    ///
+    /// # Errors
+    /// If the cache has no room, the disk fails, or the blob is gone. It stays borrowed then.
+    pub async fn copy_borrowed(self: &Arc<Self>, task: &TaskId) -> Result<(), StoreError> {
+        let blob = self.find(task).ok_or(StoreError::Gone)?;
+        let store = Arc::clone(self);
+        self.context.blocking(move || store.copy(&blob)).await?
+    }
+
+    fn copy(&self, blob: &Blob) -> Result<(), StoreError> {
+        let directory = &self.context.directory;
+        let (digest, geometry) = (blob.task().digest(), *blob.geometry());
+        let unwritten = |error| StoreError::writing(directory.path(), "copying a blob", geometry.length(), error);
+        let _copying = lock(&blob.writing);
+        if !blob.is_borrowed() {
+            return Ok(());
+        }
+        let original = blob.files()?;
+        let copy = {
+            let _disk = lock(&self.context.disk);
+            if !self.knows(blob) {
+                return Err(StoreError::Gone);
+            }
+            self.make_room(geometry.length())?;
+            Files::create(directory, *blob.task(), geometry)?
+        };
+        let copied = (0..geometry.pieces()).map(PieceIndex).try_for_each(|piece| {
+            if self.context.stopping.load(Ordering::Relaxed) {
+                return Err(StoreError::Stopped);
+            }
+            copy.write(&verify::stored(&original, piece).map_err(|_| StoreError::NotHeld { piece })?).map_err(unwritten)
+        });
+        let copied = copied.and_then(|()| copy.sync().map_err(unwritten));
+        let moved = {
+            let _disk = lock(&self.context.disk);
+            // Another blob of this name may own the partial files by now.
+            if !self.knows(blob) {
+                return Err(StoreError::Gone);
+            }
+            let mut open = lock(&blob.files);
+            let moved =
+                copied.and_then(|()| directory.relocate(Place::Partial, Place::Blobs, digest).map_err(unwritten));
+            let moved = moved.inspect_err(|_| drop(directory.remove(Place::Partial, digest)))?;
+            blob.look(|state| state.place = Place::Blobs);
+            *open = Weak::new();
+            directory.remove(Place::Borrowed, digest).map_err(unwritten)?;
+            moved
+        };
+        moved.sync().map_err(unwritten)
     }
 
     /// How many blobs of the runtime are offered.
@@ -168,6 +229,11 @@ pub(super) fn recover(context: &Arc<Context>, index: &mut BTreeMap<TaskId, Arc<B
             }
         }
     }
+}
+
+/// Whether a pull has left a blob unfinished. The runtime's whole one takes its place.
+fn is_abandoned(blob: &Arc<Blob>) -> bool {
+    !in_use(blob) && blob.held().count() < blob.geometry().pieces()
 }
 
 fn known(context: &Arc<Context>, task: TaskId, geometry: Geometry) -> Blob {

@@ -64,6 +64,8 @@ pub(super) struct Candidate {
     pub(super) idle: Duration,
     /// Somebody holds it.
     pub(super) in_use: bool,
+    /// A kept image has it.
+    pub(super) pinned: bool,
     /// Poisoned: there is nothing to keep.
     pub(super) void: bool,
 }
@@ -75,9 +77,10 @@ pub(super) fn room_for(
     limits: &Limits,
     free_bytes: u64,
 ) -> Option<Vec<TaskId>> {
-    let evictable: u64 = candidates.iter().filter(|blob| !blob.in_use).map(|blob| blob.bytes).sum();
-    let relayed = total(&candidates).saturating_add(wanted).saturating_sub(relay(limits, &candidates, free_bytes));
+    let evictable: u64 = candidates.iter().filter(|blob| !blob.in_use && !blob.pinned).map(|blob| blob.bytes).sum();
     let over = excess(wanted, &candidates, limits, free_bytes);
+    let candidates: Vec<_> = candidates.into_iter().filter(|blob| !blob.pinned).collect();
+    let relayed = total(&candidates).saturating_add(wanted).saturating_sub(relay(limits, &candidates, free_bytes));
     let over = if over <= evictable { over } else { relayed };
     (over <= evictable).then(|| shed(candidates, over))
 }
@@ -85,12 +88,16 @@ pub(super) fn room_for(
 /// What has to go by itself: what nobody has used for too long, then what is over the limits, as far as possible.
 pub(super) fn overdue(candidates: Vec<Candidate>, limits: &Limits, free_bytes: u64) -> Vec<TaskId> {
     let (expired, rest): (Vec<_>, Vec<_>) =
-        candidates.into_iter().partition(|blob| !blob.in_use && (blob.void || blob.idle > limits.idle));
+        candidates.into_iter().partition(|blob| !blob.in_use && (blob.void || !blob.pinned && blob.idle > limits.idle));
     let freed: u64 = expired.iter().map(|blob| blob.bytes).sum();
     let free_bytes = free_bytes.saturating_add(freed);
     let over = excess(0, &rest, limits, free_bytes);
     let mut gone: Vec<TaskId> = expired.into_iter().map(|blob| blob.task).collect();
-    gone.extend(shed(without_relayed(rest, limits, free_bytes), over));
+    // Relayed blobs go within a minute, so no pinned one goes in their place.
+    let unpinned: u64 = rest.iter().filter(|blob| !blob.pinned).map(|blob| blob.bytes).sum();
+    let (pinned, others) = without_relayed(rest, limits, free_bytes).into_iter().partition(|blob| blob.pinned);
+    gone.extend(shed(others, over));
+    gone.extend(shed(pinned, over.saturating_sub(unpinned)));
     gone
 }
 
@@ -153,11 +160,22 @@ mod tests {
 
     fn blob(id: u8, bytes: u64, idle: u64, in_use: bool) -> Candidate {
         let task = TaskId::blob(Digest::Sha256([id; 32]));
-        Candidate { task, bytes, idle: Duration::from_secs(idle), in_use, void: false }
+        Candidate { task, bytes, idle: Duration::from_secs(idle), in_use, pinned: false, void: false }
     }
 
     fn ids(tasks: Vec<TaskId>) -> Vec<u8> {
         tasks.iter().map(|task| task.digest().as_bytes()[0]).collect()
+    }
+
+    #[test]
+    fn a_pinned_blob_goes_only_when_others_fill_the_disk() {
+        let cache = || vec![Candidate { pinned: true, ..blob(1, 40, 9999, false) }, blob(2, 40, 100, false)];
+        assert!(overdue(cache(), &LIMITS, 1000).is_empty());
+        assert_eq!(room_for(60, cache(), &LIMITS, 1000).map(ids), Some(vec![2]));
+        assert_eq!(room_for(61, cache(), &LIMITS, 1000), None);
+        let crowded = Limits { min_free_bytes: 100, ..LIMITS };
+        assert_eq!(ids(overdue(cache(), &crowded, 60)), [2]);
+        assert_eq!(ids(overdue(cache(), &crowded, 59)), [2, 1]);
     }
 
     #[test]

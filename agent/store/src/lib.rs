@@ -37,7 +37,7 @@ mod tests;
 mod upkeep;
 pub mod verify;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -135,6 +135,8 @@ pub struct Store {
     fault: Mutex<Option<String>>,
     /// Whether it was said that others have filled the disk.
     is_crowded: AtomicBool,
+    /// The blobs of kept images.
+    pinned: Mutex<BTreeSet<TaskId>>,
 }
 
 /// What the store shares with its blobs.
@@ -195,6 +197,7 @@ impl Store {
                 removed: broadcast::Sender::new(REMOVED_BACKLOG),
                 fault: Mutex::default(),
                 is_crowded: AtomicBool::new(false),
+                pinned: Mutex::default(),
             }
         });
         let opened = {
@@ -271,6 +274,25 @@ impl Store {
         };
         self.evict(choose, Instant::now());
         removal
+    }
+
+    /// Pins these blobs in the place of those that were pinned. A pinned blob goes only when others have filled the disk.
+    pub fn pin(&self, tasks: BTreeSet<TaskId>) {
+        *lock(&self.pinned) = tasks;
+    }
+
+    /// Whether pinned blobs may take so many bytes in all: half of the cache, and nothing of what has to stay free.
+    #[must_use]
+    pub fn may_pin(&self, bytes: u64) -> bool {
+        let (limits, free_bytes) = self.limits();
+        let held: u64 = lock(&self.index).values().map(|blob| blob.allocated_bytes()).sum();
+        bytes <= limits.max_bytes / 2 && bytes.saturating_add(limits.min_free_bytes) <= free_bytes.saturating_add(held)
+    }
+
+    /// Whether readers get nothing of a blob before all of it has matched its digest.
+    #[must_use]
+    pub fn verifies_before_stream(&self) -> bool {
+        self.context.settings.verify_before_stream
     }
 
     /// What may be given to others: every blob with its cut and the pieces that are there.
@@ -390,12 +412,14 @@ impl Store {
         let gone: Vec<Arc<Blob>> = {
             // Under this lock nobody can get hold of a blob that nobody holds.
             let mut index = lock(&self.index);
+            let pinned = lock(&self.pinned);
             let own = index.values().filter(|blob| !blob.is_borrowed());
             let candidates = own.map(|blob| Candidate {
                 task: *blob.task(),
                 bytes: blob.allocated_bytes(),
                 idle: blob.look(|state| state.idle(now)),
                 in_use: in_use(blob),
+                pinned: pinned.contains(blob.task()),
                 void: blob.look(|state| state.outcome()) == Outcome::Poisoned,
             });
             let chosen = choose(candidates.collect());

@@ -139,3 +139,14 @@ fn children(parent: u32) -> Vec<u32> {
     };
     numbers.filter(is_child).collect()
 }
+
+/// The layer is also larger than what a node relays beyond its cache.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
+    let overrides = serde_json::json!({"cache": {"max_size": "600MiB"}});
+    let stage = Stage::start(Plan { layers: vec![1030 * MIB], tls: false, overrides, ..Plan::default() }).await;
+    stage.pull_all().await;
+    let copies = stage.settled().await.blob_bytes() as f64 / stage.image.blob_bytes() as f64;
+    assert!(copies <= 1.1, "{copies} copies\n{}", stage.logs());
+    assert!(stage.sum("darter_cache_bytes").await <= 2 * 600 * MIB);
+}

@@ -182,7 +182,12 @@ impl Flights {
     /// # Errors
     /// See [`PullError`]; nothing was given to the client yet, so its request may be passed on to the registry.
     pub async fn open(self: &Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError> {
-        self.open_for(request, None).await
+        match self.open_for(request.clone(), None).await {
+            Err(PullError::Full { .. }) if self.may_go_in_parts(&request) => {
+                self.open_parts(request, Duration::ZERO).await
+            }
+            opened => opened,
+        }
     }
 
     /// The same for a part, which counts for its `file`.
@@ -217,6 +222,25 @@ impl Flights {
             self.forget(&request.task, &flight);
         }
         Err(PullError::Unavailable { reason: "the pull ended again and again".to_owned() })
+    }
+
+    /// Opens a blob that no registry is asked for.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub async fn open_from_peers(
+        self: &Arc<Self>,
+        task: TaskId,
+        length: u64,
+        range: Range<u64>,
+    ) -> Result<BlobStream, PullError> {
+        if let Some(blob) = self.whole(&task).filter(|blob| blob.geometry().length() == length) {
+            return Ok(Reading { reader: blob.reader(range), seat: None, asked: None }.stream());
+        }
+        let flight = self.join((task, length), &range, None, None, FLIGHTS_MAX).await?;
+        let id = ReaderId(self.next_reader.fetch_add(1, Ordering::Relaxed));
+        let reader = flight.blob.reader(range.clone());
+        Ok(Reading { reader, seat: Some(Seat::take(flight, id, &range)), asked: None }.stream())
     }
 
     /// The pull of a blob, begun if there is none, unless there are `flights_max` already. Without an asker peers alone

@@ -1,7 +1,9 @@
 //! Large files. They go in parts, and each part is a task of its own. So a node needs room for the parts that its clients read at
 //! the moment, and not for whole files: models that are larger than every cache leave their source once.
 //!
-//! Not here: files whose sources do not say how long they are (`segments`), and blobs of registries, which are tasks as a whole.
+//! A layer or a smaller file goes in parts only where the cache has no room for the whole.
+//!
+//! Not here: files whose sources do not say how long they are (`segments`).
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -45,14 +47,28 @@ impl Flights {
         if request.length <= WHOLE_BYTES_MAX {
             return self.open(request).await;
         }
+        // Without a first part the source can answer instead, and clients do not wait long for an answer.
+        self.open_parts(request, times::TIMEOUT).await
+    }
+
+    /// Whether parts would take less room than the whole, and may be given to the client before the whole has matched.
+    pub(super) fn may_go_in_parts(&self, request: &BlobRequest) -> bool {
+        request.length > 2 * PART_BYTES && !self.context.store.verifies_before_stream()
+    }
+
+    /// Opens a file or a blob as parts. The first part may wait for room as long as `patience`.
+    pub(super) async fn open_parts(
+        self: &Arc<Self>,
+        request: BlobRequest,
+        patience: Duration,
+    ) -> Result<BlobStream, PullError> {
         let inflow = Inflow::new(&self.context.limits);
         self.note_file(&request, &inflow);
         let is_whole = request.range == (0..request.length);
         let digest = request.task.content().filter(|_| is_whole);
         let file = File { flights: self.clone(), request: Arc::new(request), inflow };
         let at = file.request.range.start;
-        // Without a first part the source can answer instead, and clients do not wait long for an answer.
-        let current = file.open(at, times::TIMEOUT).await?;
+        let current = file.open(at, patience).await?;
         let reading = Reading {
             next: file.clone().prepare(part_end(at)),
             next_at: part_end(at),
@@ -95,6 +111,10 @@ pub fn tasks_of(file: TaskId, length: u64) -> Vec<(TaskId, u64)> {
     if length <= WHOLE_BYTES_MAX {
         return vec![(file, length)];
     }
+    parts_of(file, length)
+}
+
+fn parts_of(file: TaskId, length: u64) -> Vec<(TaskId, u64)> {
     let starts = (0..length).step_by(PART_BYTES as usize);
     starts.map(|start| (part(&file, start), PART_BYTES.min(length - start))).collect()
 }
@@ -228,7 +248,7 @@ impl Reading {
 impl File {
     /// Nobody knows which part is wrong.
     fn distrust(&self) {
-        for (part, _) in tasks_of(self.request.task, self.request.length) {
+        for (part, _) in parts_of(self.request.task, self.request.length) {
             if let Some(part) = self.flights.whole(&part) {
                 self.flights.distrust(&part);
             }

@@ -103,3 +103,26 @@ async fn nothing_is_read_while_the_cache_cannot_be_written() {
     store.sweep().await;
     assert_eq!(names(&store.lent().0), [content.task]);
 }
+
+#[tokio::test]
+async fn it_replaces_an_abandoned_partial_and_a_copy_outlives_the_runtime_s_file() {
+    let (dir, content) = (tempfile::tempdir().unwrap(), Content::new(PIECE + 9, 1));
+    let runtime = Runtime::new(&[&content]);
+    let store = runtime.open(dir.path());
+    let partial = content.begin(&store);
+    assert!(store.lent().0.is_empty(), "a pull is at work on it");
+    drop(partial);
+    assert_eq!(names(&store.lent().0), [content.task]);
+    assert!(borrow(&store, &content).await.unwrap());
+
+    store.copy_borrowed(&content.task).await.unwrap();
+    remove_file(runtime.file(&content)).unwrap();
+    assert_eq!(store.borrowed(), 0);
+    store.close().await;
+    drop(store);
+    let store = runtime.open(dir.path());
+    let blob = store.find(&content.task).unwrap();
+    for piece in [0, 1] {
+        assert_eq!(blob.piece(PieceIndex(piece)).await.unwrap().1, content.piece(piece));
+    }
+}
