@@ -19,8 +19,8 @@ use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, FileVersion, strip_hop_by_hop};
 use futures_util::{StreamExt as _, stream};
 use http::header::{
-    ACCEPT_RANGES, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE,
-    IF_UNMODIFIED_SINCE, LAST_MODIFIED,
+    ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_MATCH, IF_MODIFIED_SINCE,
+    IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, LAST_MODIFIED, VARY,
 };
 use http::request::Parts;
 use http::{HeaderName, Response, StatusCode};
@@ -39,6 +39,9 @@ use super::route::is_content;
 
 /// Shorter files come from their source: it has been asked about them already, which costs as much as their bytes.
 const LENGTH_MIN: u64 = 64 * 1024;
+
+/// Text up to this length comes compressed from a source that offers it so. Longer text is data that many nodes want.
+const TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// Conditions that the source answers itself. The others are about the version that is known here.
 const CONDITIONS: [HeaderName; 3] = [IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
@@ -114,6 +117,12 @@ impl Proxy {
         };
         if is_page(&headers) || !is_matched(&head.headers, &headers) {
             return self.pass_bare(head).await;
+        }
+        if said.is_none()
+            && length.is_some_and(|length| length <= TEXT_BYTES_MAX)
+            && is_compressed_for(&head.headers, &headers)
+        {
+            return self.pass_by(head, Miss::Unsuited).await;
         }
         let marked = said.is_some();
         let ruled = parameters(filter.unwrap_or_default());
@@ -236,6 +245,14 @@ fn is_page(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().to_ascii_lowercase().starts_with(b"text/html"))
 }
 
+/// Whether the source would give this client text in compressed form, which is a fraction of what the swarm would carry.
+fn is_compressed_for(client: &HeaderMap, headers: &HeaderMap) -> bool {
+    let has = |headers: &HeaderMap, name, word| name::list(headers, &name).any(|value| value.contains(word));
+    let is_text =
+        ["text/", "json", "xml", "javascript", "yaml"].into_iter().any(|word| has(headers, CONTENT_TYPE, word));
+    is_text && has(headers, VARY, "accept-encoding") && has(client, ACCEPT_ENCODING, "gzip")
+}
+
 /// Whether the client's `If-Match` holds (RFC 9110, 13.1.1), if it has one. Where it does not, the source says so.
 fn is_matched(client: &HeaderMap, headers: &HeaderMap) -> bool {
     let tag = headers.get(ETAG).and_then(|tag| tag.to_str().ok()).filter(|tag| tag.starts_with('"'));
@@ -270,6 +287,21 @@ fn progress(admin: SocketAddr, task: TaskId) -> Option<HeaderValue> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_is_left_to_a_source_that_compresses_it_for_this_client() {
+        for (accepted, kind, varies, expected) in [
+            ("br, gzip", "application/json", "Origin, Accept-Encoding", true),
+            ("identity", "application/json", "Accept-Encoding", false),
+            ("gzip", "application/zip", "Accept-Encoding", false),
+            ("gzip", "text/plain", "Origin", false),
+        ] {
+            let client = HeaderMap::from_iter([(ACCEPT_ENCODING, accepted.parse().unwrap())]);
+            let headers =
+                HeaderMap::from_iter([(CONTENT_TYPE, kind.parse().unwrap()), (VARY, varies.parse().unwrap())]);
+            assert_eq!(is_compressed_for(&client, &headers), expected, "{accepted}; {kind}; {varies}");
+        }
+    }
 
     #[test]
     fn a_mark_is_read_and_goes_no_further() {

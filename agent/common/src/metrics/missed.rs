@@ -60,7 +60,7 @@ impl fmt::Display for Miss {
             }
             Self::Direct => "the configuration leaves it to its source (`direct`; in a file of Dragonfly v1 also where no `proxies` are)",
             Self::Unusual => "the client asked in a way that only the source can answer",
-            Self::Unsuited => "the source tells no length, compresses it on the way, or forbids to keep it",
+            Self::Unsuited => "the source tells no length or no version (ETag), compresses it on the way, or forbids to keep it",
             Self::Small => "it is small",
             Self::Uncached => "no pull could begin",
             Self::Failed => "the source gave no useful answer",

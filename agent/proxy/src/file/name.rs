@@ -89,7 +89,7 @@ impl Directives {
 }
 
 /// The members of a list header, in small letters.
-fn list(headers: &HeaderMap, name: &HeaderName) -> impl Iterator<Item = String> {
+pub(super) fn list(headers: &HeaderMap, name: &HeaderName) -> impl Iterator<Item = String> {
     let values = headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()).to_lowercase());
     let all: Vec<String> = values.collect();
     let members = all.iter().flat_map(|value| value.split(',')).map(|member| member.trim().to_owned());
