@@ -31,6 +31,7 @@ use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::gossip::{Gossip, LEAVE_TIMEOUT};
 use darter_exchange::pull::Flights;
 use darter_exchange::tally::Tally;
+use darter_images::Images;
 use darter_store::Store;
 use darter_transport::{CLOSE_MAX, Transport};
 use tokio::signal::unix::{SignalKind, signal};
@@ -81,6 +82,7 @@ struct Running {
     discovery: Option<Discovery>,
     tracker: Arc<GossipTracker>,
     flights: Arc<Flights>,
+    images: Arc<Images>,
     store: Arc<Store>,
     home: JoinHandle<()>,
     tasks: Tasks,

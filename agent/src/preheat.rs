@@ -30,8 +30,10 @@ use darter_common::headers::FILE_MARK;
 use darter_common::lock::lock;
 use darter_common::model::Model;
 use darter_common::readable::named;
+use darter_config::KEEP_MAX;
 use darter_exchange::command::{Commander, Nodes, Report};
 use darter_exchange::pull::tasks_of;
+use darter_images::{ImageName, Images};
 
 /// Preheats that run at a time; further ones are refused, and may be asked for again.
 const RUNNING_MAX: usize = 16;
@@ -83,6 +85,9 @@ pub struct Request {
     /// Where it is wanted: `all`, a number of nodes, or `zone=NAME`. On this node alone if nothing is said.
     #[serde(default)]
     pub nodes: Option<String>,
+    /// The number of nodes that keep the image until it is released.
+    #[serde(default)]
+    pub keep: Option<u8>,
 }
 
 /// Why there is no preheat.
@@ -184,6 +189,7 @@ pub struct Preheats {
     hub: Option<Uri>,
     /// Reaches the others; `None` without peers.
     commander: Option<Commander>,
+    images: Arc<Images>,
     tasks: Mutex<LruCache<String, Task>>,
     jobs: TaskTracker,
     stopping: CancellationToken,
@@ -196,10 +202,11 @@ impl Preheats {
         connect: Connect,
         hub: Option<Uri>,
         commander: Option<Commander>,
+        images: Arc<Images>,
         jobs: TaskTracker,
         stopping: CancellationToken,
     ) -> Arc<Self> {
-        Arc::new(Self { connect, hub, commander, tasks: Mutex::new(LruCache::new(KNOWN_MAX)), jobs, stopping })
+        Arc::new(Self { connect, hub, commander, images, tasks: Mutex::new(LruCache::new(KNOWN_MAX)), jobs, stopping })
     }
 
     /// Begins a preheat, unless the same one runs or was done a moment ago.
@@ -213,7 +220,10 @@ impl Preheats {
         if let Some(task) = tasks.get(&id) {
             match &task.ended {
                 None => return Ok(Outcome::Started(id)),
-                Some((at, Ok(()))) if at.elapsed().is_ok_and(|ago| ago < FRESH) => return Ok(Outcome::Done(id)),
+                // A kept image may have been released since.
+                Some((at, Ok(()))) if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < FRESH) => {
+                    return Ok(Outcome::Done(id));
+                }
                 Some(_) => {}
             }
         }
@@ -292,12 +302,27 @@ enum Source {
     Model(Uri, Model),
 }
 
+impl Source {
+    /// Checks an order to keep it on so many nodes.
+    fn kept(&self, copies: u8) -> Result<(ImageName, u8), Refusal> {
+        let name = match self {
+            Self::Image(url, _) => url.authority().and_then(|host| ImageName::of_path(host.as_str(), url.path())),
+            Self::File(_) | Self::Model(..) => None,
+        };
+        let order = name.filter(|_| (1..=KEEP_MAX).contains(&copies)).map(|name| (name, copies));
+        order.ok_or_else(|| Refusal::Wrong(format!("keep is for images, on 1 to {KEEP_MAX} nodes")))
+    }
+}
+
 /// A request that was checked.
 struct Job {
     client: Client,
     source: Source,
     /// Who else is to have it.
     others: Option<(Commander, Nodes)>,
+    /// The image that is to be kept, and on how many nodes.
+    keep: Option<(ImageName, u8)>,
+    images: Arc<Images>,
 }
 
 impl Job {
@@ -345,7 +370,9 @@ impl Job {
             (Some(_), None) => return Err(wrong("this agent has no peers: it has no secret")),
             (nodes, commander) => commander.zip(nodes),
         };
-        Ok(Self { client: Client::new(preheats.connect.clone(), headers), source, others })
+        let keep = request.keep.map(|copies| source.kept(copies)).transpose()?;
+        let client = Client::new(preheats.connect.clone(), headers);
+        Ok(Self { client, source, others, keep, images: preheats.images.clone() })
     }
 
     async fn run(self, progress: &Progress) -> Result<(), Failure> {
@@ -360,6 +387,9 @@ impl Job {
             Source::Model(hub, model) => files(model::fetch(&self.client, hub, model, progress).await?).collect(),
         };
         progress.nodes_done.store(1, Ordering::Relaxed);
+        if let Some((name, copies)) = &self.keep {
+            self.images.keep(name, *copies).await?;
+        }
         match &self.others {
             Some((commander, nodes)) => self.spread(commander, nodes, &tasks, progress).await,
             None => Ok(()),
@@ -423,6 +453,7 @@ fn id_of(request: &Request) -> String {
     for part in [kind, request.url.as_str()].into_iter().chain(said).chain(nodes) {
         hasher.update(&(part.len() as u64).to_le_bytes()).update(part.as_bytes());
     }
+    hasher.update(request.keep.as_slice());
     hasher.finalize().to_hex()[..32].to_owned()
 }
 

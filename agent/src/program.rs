@@ -46,6 +46,7 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
         Command::Tasks(args) => show(cli::status::tasks(&args)),
         Command::Why(args) => show(cli::why::why(&args)),
         Command::Preheat(args) => ask(cli::preheat::preheat(&args)),
+        Command::Images(args) => show(cli::images::images(&args)),
         Command::Forget(args) => ask(cli::forget::forget(&args)),
         Command::Completion { shell } => cli::manual::completion(shell, command),
         Command::Manual => cli::manual::manual(command),
@@ -114,6 +115,7 @@ fn demonstrate(args: &cli::DemoArgs) -> ExitCode {
         agents: usize::from(args.agents),
         size_bytes: args.size_bytes.unwrap_or(demo::SIZE_BYTES),
         json: args.json,
+        stay: args.stay,
     };
     match block_on(async { Ok(demo::run(options).await?) }) {
         Ok(true) => ExitCode::SUCCESS,

@@ -14,6 +14,7 @@ config:
     max_size: 20GiB
     min_free: 25%               # a kubelet that begins to delete images does so until 20 % are free
   registries: {}                # "registry.example.org": {ca_file: /etc/darter/config/registry-ca.crt}
+  # repositories: {"registry.example.org/team/*": {shared: true, keep: 3}}      see docs/images.md
   hijack:
     hosts: []                   # registries of nodes with docker: see docker.ca
 files: {}                       # beside the configuration: {registry-ca.crt: "-----BEGIN CERTIFICATE-----..."}
@@ -34,6 +35,10 @@ startupTaint: ""                # startup-taint.cluster-autoscaler.kubernetes.io
 # Has peers get what the nodes' containerd has already: /var/lib/containerd/io.containerd.content.v1.content/blobs, or where k3s and
 # others have it. It is mounted read-only.
 runtimeBlobs: ""
+
+# Has the agents list containerd's images, so that config.repositories covers those that were imported or built on a node:
+# /run/containerd/containerd.sock. Access to it is as good as root on the node. It implies runtimeBlobs at the usual path.
+runtimeSocket: ""
 
 # A Service for pods that take models: with HF_ENDPOINT=http://darter-models.NAMESPACE/hf each gets them from its own node's agent. Port 65003 of
 # the nodes is open for that; who reaches it asks the hub of models, with rights of his own, and nothing else.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use darter_proxy::manifest::Manifest;
+use darter_images::manifest::Manifest;
 use serde_json::{Map, Value};
 
 const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";

@@ -1,6 +1,6 @@
 //! What peers say to each other on a stream. Each stream begins with [`Open`]; what follows depends on it.
 //!
-//! A request names a digest and pieces, or a tag by its hash, nothing else: no URL, no path, no address (S2, S11). Encoded
+//! A request names a digest and pieces, a tag by its hash, or an image, nothing else: no URL, no path, no address (S2, S11). Encoded
 //! with postcard; variants are only ever added at the end. docs/wire.md describes the bytes.
 
 use std::time::Duration;
@@ -44,6 +44,8 @@ pub enum Open {
     Command(Command),
     /// What people call the receiver; the answer is an [`Introduction`].
     Introduce,
+    /// A request about images by their names follows, which the crate `images` of the agent defines.
+    Images,
 }
 
 /// What people call a member.

@@ -34,6 +34,7 @@ const OWN: &[&str] = &[
     "seedStorage.className=fast",
     "seeds=2",
     "startupTaint=example.org/agent-not-ready",
+    "runtimeSocket=/run/containerd/containerd.sock",
     "runtimeBlobs=/var/lib/containerd/io.containerd.content.v1.content/blobs",
     "config.registries.registry\\.example\\.org.ca_file=/etc/darter/config/a.crt",
 ];

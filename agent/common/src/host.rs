@@ -10,6 +10,9 @@ const NAME_BYTES_MAX: usize = 253;
 /// The longest label of a name, same place.
 const LABEL_BYTES_MAX: usize = 63;
 
+/// Names of Docker's hub. Its images are known by the first; it answers at the others.
+pub const HUB: [&str; 3] = ["docker.io", "registry-1.docker.io", "index.docker.io"];
+
 /// A host by name or number, lower case, IPv6 without brackets; perhaps with a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPort {
@@ -17,6 +20,19 @@ pub struct HostPort {
     pub host: String,
     /// The port, if one is named.
     pub port: Option<u16>,
+}
+
+impl HostPort {
+    /// The one spelling that this registry has in the names of images.
+    #[must_use]
+    pub fn in_image_names(&self) -> String {
+        match self.port {
+            Some(port) if port != 443 => self.to_string(),
+            _ if HUB.contains(&self.host.as_str()) => HUB[0].to_owned(),
+            _ if self.host.contains(':') => format!("[{}]", self.host),
+            _ => self.host.clone(),
+        }
+    }
 }
 
 /// Why a text names no host.

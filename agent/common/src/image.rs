@@ -1,6 +1,6 @@
 //! Media types of images, and what a client needs to know of a manifest.
 //!
-//! Not here: what a manifest entitles a client to, which `proxy::manifest` reads more strictly.
+//! Not here: what a manifest entitles a client to, which `images::manifest` reads more strictly.
 
 use serde::Deserialize;
 
@@ -45,6 +45,9 @@ pub struct Manifest {
 /// What a manifest lists.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Entry {
+    /// Its type.
+    #[serde(rename = "mediaType")]
+    pub media_type: Option<String>,
     /// By which it is asked for.
     pub digest: String,
     /// Its bytes.

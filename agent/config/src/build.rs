@@ -15,6 +15,7 @@ use darter_tracker::Role;
 use super::check::{self, Listeners};
 use super::files;
 use super::read::{Reader, join};
+use super::repositories::Repositories;
 use super::scalar::{self, Parsed};
 use super::tree::Node;
 use super::types::{
@@ -87,7 +88,15 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
         warnings.push(ALL_DIRECT.to_owned());
     }
     let hijack = hijack(reader, &mut warnings);
-    let registries = registries(reader);
+    let mut registries = registries(reader);
+    let repositories = Repositories::read(reader);
+    for host in repositories.registries() {
+        // An empty entry with a port would hide the settings of one without.
+        let any_port = registries.get(&HostPort { port: None, ..host.clone() }).cloned();
+        if !registries.keys().any(|named| named.in_image_names() == host.in_image_names()) {
+            registries.insert(host.clone(), any_port.unwrap_or_default());
+        }
+    }
     let when_registry_down = reader.value("when_registry_down", scalar::when_registry_down);
     let tag_ttl = reader.value("tag_ttl", scalar::tag_ttl);
     let piece_size = reader.value("piece_size", scalar::piece_size);
@@ -118,6 +127,7 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
         rules,
         hijack,
         registries,
+        repositories,
         when_registry_down: when_registry_down?,
         tag_ttl: tag_ttl?,
         piece_size: piece_size?,
@@ -214,12 +224,16 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
         let message = format!("{} has the blobs in a directory of its own: add /blobs", dir.display());
         reader.problem("cache.runtime_blobs", message);
     }
+    let runtime_socket = reader.nullable("cache.runtime_socket", scalar::absolute);
+    if runtime_socket.is_some() && !reader.given("cache.runtime_blobs") {
+        reader.problem("cache.runtime_socket", "needs cache.runtime_blobs, where the blobs of the listed images are");
+    }
     let by_role = match role {
         Role::Node => IDLE_NODE,
         Role::Seed => IDLE_SEED,
     };
     let idle = idle.unwrap_or(by_role);
-    Some(Cache { dir: dir?, max_size: max_size?, min_free: min_free?, idle, scrub, runtime_blobs })
+    Some(Cache { dir: dir?, max_size: max_size?, min_free: min_free?, idle, scrub, runtime_blobs, runtime_socket })
 }
 
 fn limits(reader: &mut Reader<'_>) -> Option<Limits> {
@@ -288,7 +302,7 @@ fn registries(reader: &mut Reader<'_>) -> BTreeMap<HostPort, Registry> {
 }
 
 fn registry(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Registry> {
-    let map = reader.map(node, path, &["insecure_http", "ca_file", "tag_ttl", "via"])?;
+    let map = reader.map(node, path, &["insecure_http", "ca_file", "tag_ttl", "via", "credentials_file"])?;
     let insecure_http = reader.field(map, path, "insecure_http", scalar::boolean).unwrap_or(false);
     let ca_file = reader.field(map, path, "ca_file", scalar::file);
     let tag_ttl = reader.field(map, path, "tag_ttl", scalar::tag_ttl);
@@ -303,7 +317,16 @@ fn registry(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Registry
             Err(message) => reader.problem_in(map, path, "ca_file", message),
         }
     }
-    Some(Registry { insecure_http, ca_file, authorities, tag_ttl, via })
+    let credentials_file = reader.field(map, path, "credentials_file", scalar::file);
+    let checked = match (&credentials_file, &via) {
+        (Some(_), None) => Err("needs `via`, the registry that the credentials are for".to_owned()),
+        (Some(file), Some(via)) if !reader.skips(file.display()) => files::check_credentials(file, via),
+        _ => Ok(()),
+    };
+    if let Err(message) = checked {
+        reader.problem_in(map, path, "credentials_file", message);
+    }
+    Some(Registry { insecure_http, ca_file, authorities, tag_ttl, via, credentials_file })
 }
 
 /// A scalar of a type that parses itself.

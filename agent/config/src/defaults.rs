@@ -193,6 +193,13 @@ pub(super) const KEYS: &[Key] = &[
          (docs/install.md). null: peers get what is in cache.dir.",
     ),
     scalar(
+        "cache.runtime_socket",
+        "null",
+        "The socket of the same containerd: /run/containerd/containerd.sock. The agent lists its images there, so `repositories` covers \
+         those that were imported or built on this node. Access to the socket is as good as root (docs/security.md). null: the agent \
+         knows the images that were pulled through it.",
+    ),
+    scalar(
         "limits.download",
         "0",
         "Bytes per second from peers and registries together, as in 100M (1024 is the base, as in Dragonfly v1; no bits). At \
@@ -217,7 +224,8 @@ pub(super) const KEYS: &[Key] = &[
         "registry_mirror.listeners",
         "[]",
         "Further ports, each the mirror of one registry: for CRI-O, podman and others that never name the registry they \
-         mean. [] is none: one registry is served at proxy.listen.",
+         mean. The remote may also serve packages of conda, npm, Go or Maven (docs/files.md). \
+         [] is none: one registry is served at proxy.listen.",
         &["- {listen: \"127.0.0.1:65002\", remote: \"https://quay.io\"}"],
     ),
     scalar(
@@ -275,12 +283,21 @@ pub(super) const KEYS: &[Key] = &[
         "registries",
         "{}",
         "How single registries are spoken to, by host or host:port. {}: over HTTPS, trusting what the system trusts. via: a \
-         company's cache that is asked in the place of a mirrored registry; its path stands for /v2.",
+         company's cache that is asked in the place of a mirrored registry; its path stands for /v2. credentials_file: the agent's own \
+         login there, as USER:PASSWORD or docker's config.json; every client reads below that path with it.",
         &[
             "\"10.77.0.1:5000\": {insecure_http: true, ca_file: null}",
             "registry.example.org: {ca_file: /etc/darter/corp-ca.crt, tag_ttl: 5m}",
             "docker.io: {via: \"https://harbor.example/v2/hub\"}",
         ],
+    ),
+    nested(
+        "repositories",
+        "{}",
+        "Settings for REGISTRY/REPOSITORY, or for all below a path that ends in /*; the longest match counts. shared: where the registry \
+         does not give an image, every client gets it from a node that has it, whatever its credentials. keep: so many nodes, up to 16, \
+         keep the five latest images. {}: the registry decides about every image (docs/images.md).",
+        &["registry.example.org/team/*: {shared: true, keep: 3}"],
     ),
     scalar(
         "when_registry_down",

@@ -77,6 +77,17 @@ pub(super) fn token(path: &Path) -> Result<Redacted<String>, String> {
     Ok(Redacted::new(token.to_owned()))
 }
 
+/// Checks that a file has credentials for `via`, and that others cannot read it.
+pub(super) fn check_credentials(path: &Path, via: &http::Uri) -> Result<(), String> {
+    let (bytes, mode) = read(path, darter_upstream::CREDENTIALS_BYTES_MAX)?;
+    if let Some(problem) = open_to_others(path, mode, OTHERS) {
+        return Err(problem);
+    }
+    let text = str::from_utf8(&bytes).map_err(|_| "the file is not UTF-8");
+    let credentials = text.and_then(|text| darter_upstream::basic_credentials(text, via));
+    credentials.map(drop).map_err(|why| format!("{}: {why}", path.display()))
+}
+
 /// The certificates of a PEM file, at least one, each of which can be a trust anchor.
 pub fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates = certificates(path)?;

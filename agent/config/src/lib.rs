@@ -21,6 +21,7 @@ mod names;
 pub mod problems;
 pub mod quantity;
 mod read;
+mod repositories;
 pub mod scalar;
 mod show;
 mod sources;
@@ -41,6 +42,7 @@ pub use darter_common::host::{HostPattern, HostPort};
 pub use files::authorities;
 pub use names::Names;
 pub use problems::{Place, Problem, Problems};
+pub use repositories::{KEEP_MAX, Repositories, RepositoryPolicy};
 pub use types::{
     Admin, Cache, Endpoints, Gossip, Hijack, Identity, Limits, MirrorListener, Node, Peer, Proxy, Redacted, Registry,
     RegistryMirror, Rule, Transport, Verify, WhenRegistryDown,
@@ -88,6 +90,8 @@ pub struct Config {
     pub hijack: Hijack,
     /// How single registries are spoken to.
     pub registries: BTreeMap<HostPort, Registry>,
+    /// Which images need no registry, and which are kept.
+    pub repositories: Repositories,
     /// Who is served while a registry is down.
     pub when_registry_down: WhenRegistryDown,
     /// How long a registry's answer for a tag may be used again; zero: every tag is asked for.

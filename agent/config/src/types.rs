@@ -124,6 +124,8 @@ pub struct Cache {
     pub scrub: Option<Duration>,
     /// Where a container runtime keeps blobs that are given to others.
     pub runtime_blobs: Option<PathBuf>,
+    /// The socket at which containerd lists its images.
+    pub runtime_socket: Option<PathBuf>,
 }
 
 /// Section `limits`, in bytes per second; 0 is none.
@@ -193,7 +195,7 @@ pub struct Hijack {
 }
 
 /// One of `registries`: how a host is spoken to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registry {
     /// Plain HTTP instead of HTTPS.
     pub insecure_http: bool,
@@ -206,6 +208,8 @@ pub struct Registry {
     /// Whom mirrored requests for this registry go to instead. The path, without a final slash, stands in the place of
     /// `/v2`; it is never empty.
     pub via: Option<http::Uri>,
+    /// The agent's own credentials for `via`.
+    pub credentials_file: Option<PathBuf>,
 }
 
 /// What to do about a blob that is in the cache when its registry cannot be asked.

@@ -2,4 +2,4 @@
 
 pub mod serve;
 
-pub use self::serve::Uploader;
+pub use self::serve::{ServeImages, Uploader};

@@ -5,13 +5,11 @@
 use std::fmt;
 use std::net::Ipv6Addr;
 
+pub use darter_common::host::HUB;
 use darter_common::host::{HostPattern, HostPort};
 
 /// Longest DNS name in text form (RFC 1035, section 2.3.4, less the root).
 const HOST_BYTES_MAX: usize = 253;
-
-/// Names of Docker's hub. Its images are known by the first; it answers at the others.
-pub const HUB: [&str; 3] = ["docker.io", "registry-1.docker.io", "index.docker.io"];
 
 /// Every name of the registry that `host` is one of, `host` itself first.
 pub fn names_of(host: &str) -> impl Iterator<Item = &str> {

@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_config::WhenRegistryDown;
+use darter_images::manifest::{Descriptor, Manifest};
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, OriginError, Redacted, Upstream};
 use http::header::{
@@ -29,7 +30,6 @@ use http::{HeaderName, Response};
 use tokio::time::{Instant, timeout};
 
 use super::join::{Came, Joins};
-use super::manifest::{Descriptor, Manifest};
 use super::route::{self, Route};
 use asker::Asker;
 use memory::{Memory, SEEN};
@@ -284,7 +284,7 @@ impl Authorizer {
 }
 
 /// What a registry says about a blob, for those that nobody asked it about.
-fn described(digest: &Digest) -> HeaderMap {
+pub(super) fn described(digest: &Digest) -> HeaderMap {
     let text = digest.to_string();
     let mut headers = HeaderMap::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));

@@ -6,6 +6,7 @@
 use bytes::{Bytes, BytesMut};
 use darter_common::readable::chain;
 use darter_exchange::pull::{BlobRequest, PullError};
+use darter_images::manifest;
 use darter_swarm::tags::Meaning;
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, OriginError};
@@ -17,7 +18,6 @@ use http::{Response, StatusCode};
 use super::Proxy;
 use super::authorize::{Repository, Verdict};
 use super::body::{self, AnswerBody};
-use super::manifest;
 use super::pass::{can_be_held, is_usual, known_type};
 use super::respond::{self, Refusal};
 use super::tags::Question;

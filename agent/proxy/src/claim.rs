@@ -27,7 +27,7 @@ impl Proxy {
     }
 
     /// Whether the operator named a registry, which is `scheme://host:port`.
-    fn is_named(&self, registry: &str) -> bool {
+    pub(super) fn is_named(&self, registry: &str) -> bool {
         let address = registry.split_once("://").and_then(|(_, address)| Endpoint::parse(address, None).ok());
         address.is_some_and(|address| self.names(&address))
     }

@@ -4,14 +4,14 @@
 //! [`mirror`] finds out which registry a bare path means; [`rules`] and `route` decide whether it is a blob that the swarm may
 //! deliver; then `blob` delivers it, or `pass` hands it to the registry untouched, and `missed` notes why. `file` is for files from
 //! elsewhere, `hub` for those of a hub of models, `packages` for those of Python's index. [`tags`] may know what a tag means, and
-//! `outage` what the cluster has while the registry is down. `references` names to mirrored clients what the registry names to them,
+//! `outage` what the cluster has while the registry is down. `shared` serves images that need no registry.
+//! `references` names to mirrored clients what the registry names to them,
 //! `challenge` speaks for a registry that is down, and `respond` turns whatever goes wrong into HTTP.
 //!
 //! Not here: how registries are talked to (see `source`), and how blobs come here (see `pull`).
 
 pub mod address;
 pub mod authorize;
-pub mod manifest;
 pub mod rules;
 pub mod tags;
 
@@ -43,6 +43,7 @@ mod range;
 mod references;
 mod respond;
 mod route;
+mod shared;
 #[cfg(test)]
 mod tests;
 
@@ -52,6 +53,7 @@ use std::time::Duration;
 
 use darter_common::metrics::Metrics;
 use darter_config::{HostPattern, Rule, WhenRegistryDown};
+use darter_images::Images;
 use darter_upstream::{ProxyBody, Upstream};
 use http::header::HOST;
 use http::request::Parts;
@@ -79,6 +81,7 @@ use pass::Answered;
 use respond::Refusal;
 use route::Route;
 use rules::{Decision, Rules};
+use shared::PartRequest;
 use tags::{TagHomes, TagTtls, Tags};
 use tls::{Identity, Pair, TlsError};
 
@@ -143,6 +146,7 @@ pub struct Proxy {
     joins: Joins<Same, Answered>,
     challenges: Challenges,
     tags: Tags,
+    images: Option<Arc<Images>>,
     admin: Option<SocketAddr>,
     metrics: Arc<Metrics>,
     drain: Duration,
@@ -161,6 +165,15 @@ enum Asked {
 }
 
 impl Asked {
+    /// The registry that the client means, also where another is asked in its place.
+    fn registry(&self) -> Option<String> {
+        match self {
+            Self::Url(url) => url.authority().map(ToString::to_string),
+            Self::Mirrored(mirrored) => mirrored.registry.clone(),
+            Self::Hub(_) | Self::Index(_) => None,
+        }
+    }
+
     /// The absolute URL, with the host that the agent is to talk to.
     fn url(&self) -> &Uri {
         match self {
@@ -207,6 +220,7 @@ impl Proxy {
             joins: Joins::new(join::PATIENCE),
             challenges: Challenges::new(settings.when_registry_down),
             tags: Tags::new(settings.when_registry_down != WhenRegistryDown::Deny),
+            images: None,
             admin: settings.admin,
             drain: settings.drain,
             metrics,
@@ -217,6 +231,12 @@ impl Proxy {
     #[must_use]
     pub fn with_tags(self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
         Self { tags: self.tags.with(ttls, homes), ..self }
+    }
+
+    /// Tells `images` what clients pull, and serves shared repositories from it.
+    #[must_use]
+    pub fn with_images(self, images: Arc<Images>) -> Self {
+        Self { images: Some(images), ..self }
     }
 
     /// Answers one request, whatever happens.
@@ -276,12 +296,19 @@ impl Proxy {
         self.tell_host(subject, &registry, url.path());
         let first = First::of(request.method(), request.headers(), &registry, url.path());
         let path = url.path().to_owned();
-        let mut answer = self.fetch(request, url, registry, (&decision, said)).await;
+        // Only a registry that the operator named is believed about its images, and a query may change what it answers.
+        let meant = asked.registry().filter(|_| self.is_named(&registry) && url.query().is_none());
+        let part = meant.as_ref().filter(|_| decision.blobs).and_then(|meant| PartRequest::of(&request, meant));
+        let is_root = request.uri().path() == "/v2/";
+        let mut answer = self.or_shared(part, Box::pin(self.fetch(request, url, registry, (&decision, said)))).await;
         if let Ok(answer) = &answer {
             self.name_manifest(subject, &path, answer);
         }
         if let Some(first) = first {
             answer = self.challenges.answer(&first, answer);
+        }
+        if let Some(meant) = meant.filter(|_| is_root) {
+            answer = self.or_shared_root(&meant, answer);
         }
         if let (Ok(answer), Asked::Mirrored(mirrored)) = (&mut answer, &asked) {
             references::translate(answer.headers_mut(), mirrored, &self.upstream);
@@ -414,7 +441,8 @@ impl Proxy {
     fn decide(&self, method: &Method, asked: &Asked) -> Decision<'_> {
         match asked {
             Asked::Mirrored(_) if self.mirror.direct => Decision { direct: true, ..Decision::DIRECT },
-            Asked::Mirrored(_) | Asked::Hub(_) | Asked::Index(_) => Decision::SWARM,
+            Asked::Mirrored(mirrored) => self.rules.decide_mirrored(method, &mirrored.url),
+            Asked::Hub(_) | Asked::Index(_) => Decision::SWARM,
             Asked::Url(url) => self.rules.decide_image(method, url),
         }
     }

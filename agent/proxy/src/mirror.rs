@@ -123,6 +123,8 @@ pub(super) struct Mirror {
 pub(super) struct Mirrored {
     /// Absolute, and without the parameter that chose the registry.
     pub(super) url: Uri,
+    /// The registry that is meant, before `via`.
+    pub(super) registry: Option<String>,
     /// What the client says in the place of `folder`.
     prefix: String,
     folder: String,
@@ -133,7 +135,7 @@ pub(super) struct Mirrored {
 impl Mirrored {
     /// A request for something below `folder`, which clients know as `prefix`.
     pub(super) fn below(prefix: String, url: Uri, folder: &str) -> Self {
-        Self { url, prefix, folder: folder.to_owned(), namespace: None }
+        Self { url, registry: None, prefix, folder: folder.to_owned(), namespace: None }
     }
 
     /// The scheme and the host by which the client knows this agent, if it asked for something below another folder.
@@ -217,7 +219,8 @@ impl Mirror {
             .path_and_query(PathAndQuery::try_from(path).map_err(malformed)?)
             .build()
             .map_err(|_| Refusal::Malformed("the path cannot be asked for"))?;
-        Ok(Mirrored { url, prefix: API.to_owned(), folder: folder.to_owned(), namespace })
+        let registry = Some(registry.host.authority(&registry.scheme));
+        Ok(Mirrored { url, registry, prefix: API.to_owned(), folder: folder.to_owned(), namespace })
     }
 
     fn named(&self, namespace: &str, docker: bool) -> Result<Remote, Refusal> {

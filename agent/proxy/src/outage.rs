@@ -8,6 +8,7 @@
 //! Not here: whether a client is let in (`authorize`), what names mean (`tags`), blobs, which their manifest has named.
 
 use bytes::Bytes;
+use darter_images::manifest::Descriptor;
 use darter_swarm::tags::Meaning;
 use darter_upstream::BlobOrigin;
 use http::request::Parts;
@@ -17,10 +18,13 @@ use super::Proxy;
 use super::authorize::{Authorizer, Repository, Verdict};
 use super::body::{self, AnswerBody};
 use super::challenge::is_down;
-use super::manifest::Descriptor;
 use super::pass::is_usual;
 use super::respond::Refusal;
 use super::tags::{Question, url_of};
+
+/// Marks an answer that the registry did not give.
+#[derive(Clone)]
+pub(super) struct Remembered;
 
 impl Proxy {
     /// Notes what a registry has said of a manifest to a client.
@@ -43,7 +47,10 @@ impl Proxy {
             return came;
         }
         match self.remembered(head, repository, question).await? {
-            Some(held) => Ok(held),
+            Some(mut held) => {
+                held.extensions_mut().insert(Remembered);
+                Ok(held)
+            }
             None => came,
         }
     }

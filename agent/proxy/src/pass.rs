@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use darter_common::readable::chain;
 use darter_exchange::pull::Client;
+use darter_images::manifest::{self, Descriptor, MANIFEST_BYTES_MAX, MANIFEST_TYPES, Manifest};
 use darter_store::verify::Whole;
 use darter_swarm::tags::Meaning;
 use darter_tracker::Digest;
@@ -26,7 +27,6 @@ use super::authorize::{DIGEST, Repository};
 use super::blob::{CONDITIONS, FIRST_BYTES_WAIT};
 use super::body::{self, AnswerBody, BoxError, CheckedBody, CutError, SilentError};
 use super::join::{Came, Same};
-use super::manifest::{self, Descriptor, MANIFEST_BYTES_MAX, MANIFEST_TYPES, Manifest};
 use super::respond::{Fault, Refusal};
 use super::route::{Route, route};
 

@@ -15,6 +15,12 @@ use super::route::{Route, route};
 /// The name of a blob, as rules see it.
 const ANY_BLOB: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
+/// The endings of packages, which a mirror shares without a rule. Indexes and checksums are small or compressed on the way, so they pass.
+const PACKAGES: [&str; 14] = [
+    ".aar", ".apk", ".conda", ".crate", ".deb", ".gem", ".jar", ".nupkg", ".rpm", ".tar.bz2", ".tar.gz", ".tgz",
+    ".whl", ".zip",
+];
+
 /// The rules, ready to be asked.
 #[derive(Debug, Default)]
 pub struct Rules(Vec<Rule>);
@@ -91,6 +97,13 @@ impl Rules {
             redirect: rule.redirect.as_ref(),
             filter: rule.filter.as_deref(),
         })
+    }
+
+    /// The same for a request to a mirror: images and packages go to the swarm, other files if a rule names them. Nothing is rewritten.
+    pub(super) fn decide_mirrored(&self, method: &Method, url: &Uri) -> Decision<'_> {
+        let Decision { files, direct, filter, .. } = self.decide(method, &url.to_string());
+        let is_package = PACKAGES.iter().any(|ending| url.path().ends_with(ending));
+        Decision { files: files || is_package && !direct, direct, filter, ..Decision::SWARM }
     }
 
     /// The same, where a rule about the blobs of a repository is one about its manifests as well, unless a rule names these. People

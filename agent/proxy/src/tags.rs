@@ -19,6 +19,7 @@ use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_config::HostPattern;
 use darter_exchange::gossip::tracker;
+use darter_images::manifest::{MANIFEST_BYTES_MAX, media_type};
 use darter_swarm::tags::{Accepts, Meaning, TTL_MAX, TagId, TagNews, Tags as HeldTags};
 use darter_tracker::NodeId;
 use darter_upstream::{BlobOrigin, ProxyBody};
@@ -37,7 +38,6 @@ use super::authorize::{DIGEST, Repository, Verdict};
 use super::body::{self, AnswerBody};
 use super::challenge::is_out;
 use super::join::{Came, Joins, PATIENCE, Same};
-use super::manifest::{MANIFEST_BYTES_MAX, MANIFEST_TYPES};
 use super::pass::{Failed, Read, can_be_held, is_usual, meaning_of};
 use super::respond::{self, Refusal};
 
@@ -263,7 +263,7 @@ fn now() -> std::time::Instant {
 }
 
 /// Whether a client wants no answer of before (RFC 9111, section 5.2.1.4).
-fn is_anew(headers: &HeaderMap) -> bool {
+pub(super) fn is_anew(headers: &HeaderMap) -> bool {
     let values = headers.get_all(CACHE_CONTROL).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|directive| directive.trim().eq_ignore_ascii_case("no-cache"))
 }
@@ -392,11 +392,7 @@ impl Proxy {
 fn described(meaning: Meaning, mut headers: HeaderMap) -> Response<AnswerBody> {
     headers.remove(ACCEPT_RANGES);
     headers.insert(CONTENT_LENGTH, meaning.length.into());
-    if !headers.contains_key(CONTENT_TYPE)
-        && let Some((name, _)) = MANIFEST_TYPES.iter().find(|(_, media_type)| *media_type == meaning.media_type)
-    {
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static(name));
-    }
+    headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static(media_type(meaning.media_type)));
     let mut answer = Response::new(body::full(Bytes::new()));
     *answer.headers_mut() = headers;
     answer

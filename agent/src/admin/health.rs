@@ -45,6 +45,8 @@ pub(super) struct Health {
     pub(super) evaded: bool,
     /// Requests that failed, or that the swarm should have served, the last ones first.
     pub(super) missed: Vec<Missed>,
+    /// Why containerd lists no images, or too few nodes keep one.
+    pub(super) images: Option<String>,
 }
 
 /// How it stands with others.
@@ -89,6 +91,7 @@ impl Health {
             peers,
             cache: admin.store.health(),
             tunnels: admin.metrics.tunnels.hosts(),
+            images: admin.images.problem(),
             asked: misses.is_asked(),
             evaded: misses.is_evaded(),
             missed: misses.all().into_iter().filter(|missed| missed.is_amiss() && !is_late(missed)).collect(),
@@ -125,6 +128,7 @@ impl Health {
             ("requests", self.requests()),
             ("tunnels", self.tunnels()),
         ]);
+        lines.extend(self.images.clone().map(|problem| ("images", Err(problem))));
         let line = |(name, said): (_, Said)| {
             let well = said.is_ok();
             Line { name, well, says: plain(&said.unwrap_or_else(|amiss| amiss)).into_owned() }
@@ -244,6 +248,7 @@ mod tests {
             Peers { members: 3, alone: None, silent: Vec::new(), isolated: false, port: 15001, closed: Vec::new() };
         Health {
             ready: true,
+            images: None,
             proxy: SocketAddr::from(([127, 0, 0, 1], 65001)),
             cluster: "dc1".to_owned(),
             peers: Some(peers),

@@ -48,6 +48,7 @@ impl From<Args> for preheat::Request {
     fn from(args: Args) -> Self {
         let said = |text: Option<String>| text.filter(|text| !text.is_empty());
         Self {
+            keep: None,
             kind: args.kind,
             url: args.url,
             filter: said(args.filtered_query_params),

@@ -16,6 +16,7 @@ use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::introductions::Introductions;
 use darter_exchange::pull::Flights;
 use darter_exchange::tally::Tally;
+use darter_images::{ImageName, Images};
 use darter_proxy::clients::places::Rules;
 use darter_proxy::clients::pulse::{Pulse, Watched};
 use darter_proxy::{Proxy, clients};
@@ -55,6 +56,12 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The path below which tags are forgotten, by the names of their images.
 const TAGS: &str = "/api/v1/tags/";
+
+/// The images of the cluster.
+const IMAGES: &str = "/api/v1/images";
+
+/// The path below which kept images are released, by their names.
+const KEPT: &str = "/api/v1/kept/";
 
 /// Who is in the cluster.
 const MEMBERS: &str = "/api/v1/members";
@@ -97,6 +104,8 @@ pub struct Admin {
     pub store: Arc<Store>,
     /// The pulls.
     pub flights: Arc<Flights>,
+    /// The images of the cluster.
+    pub images: Arc<Images>,
     /// What is fetched before anybody asks.
     pub preheats: Arc<Preheats>,
     /// Reaches other members; `None` without peers.
@@ -162,11 +171,25 @@ impl Admin {
                 true => json(&serde_json::json!({"forgotten": image})),
                 false => preheats::failed(StatusCode::BAD_REQUEST, "name a tag: registry.example.org/team/app:1.2"),
             }
+        } else if let (&Method::DELETE, Some(image)) = (request.method(), path.strip_prefix(KEPT)) {
+            self.release(image).await
+        } else if request.method() == Method::GET && path == IMAGES {
+            json(&self.images.list().await)
         } else {
             if path == MEMBERS {
                 self.ask_names().await;
             }
             self.answer(&request, client)
+        }
+    }
+
+    async fn release(&self, image: &str) -> Answer {
+        match image.parse::<ImageName>() {
+            Ok(name) => {
+                self.images.release(&name).await;
+                json(&serde_json::json!({"released": name}))
+            }
+            Err(error) => preheats::failed(StatusCode::BAD_REQUEST, &error.to_string()),
         }
     }
 

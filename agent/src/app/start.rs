@@ -18,7 +18,8 @@ use darter_exchange::introductions::Introductions;
 use darter_exchange::pull::{Context, Flights, repair};
 use darter_exchange::tally::Tally;
 use darter_exchange::traces::{self, Collector, Traces};
-use darter_exchange::upload::Uploader;
+use darter_exchange::upload::{ServeImages, Uploader};
+use darter_images::Images;
 use darter_proxy::Port;
 use darter_proxy::Proxy;
 use darter_proxy::wiring as front;
@@ -57,7 +58,7 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
     let metrics = Arc::new(Metrics::default());
     let store = Store::open(wiring::store(config), metrics.clone()).context("the cache cannot be used")?;
     let (keys, node) = identity(config)?;
-    let upstream = Arc::new(Upstream::new(front::upstream(config), metrics.clone())?);
+    let upstream = upstream(config, &metrics)?;
     // Everything is bound before anything is announced.
     let listeners = Listeners::bind(config, passed).await?;
     let tasks = Tasks::default();
@@ -67,7 +68,8 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
     let (home, home_loop) = HomeHandle::start(Home::new(node.id(), rand::rng().random()), store.clone(), peers.clone());
     let members = peers.as_ref().map(|(gossip, transport)| (transport.clone(), gossip.roster()));
     let tracker = Arc::new(GossipTracker::new(node.id(), home.clone(), members.clone(), metrics.clone()));
-    let introductions = members.map(|members| Arc::new(Introductions::new(members, config.node.name.clone(), zone)));
+    let introductions =
+        members.clone().map(|members| Arc::new(Introductions::new(members, config.node.name.clone(), zone)));
     let tally = Arc::new(Tally::default());
     let (gossip, transport) = peers.clone().unzip();
     let flights = Flights::new(Context {
@@ -84,15 +86,17 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
         tally: tally.clone(),
         traces: traces(config, &node, &upstream, &tasks),
     });
+    let images = Images::new(config, store.clone(), flights.clone(), members);
     let mut settings = front::proxy(config)?;
     // The pulls are ended before, and with them what they give.
     settings.drain += STOP_MAX - DRAIN;
     let proxy = Proxy::new(&settings, upstream, flights.clone(), metrics.clone())?;
     let tag_homes = Arc::new(TagHomes::new(tracker.clone()));
-    let proxy = Arc::new(proxy.with_tags(front::tag_ttls(config)?, tag_homes));
+    let proxy = Arc::new(proxy.with_tags(front::tag_ttls(config)?, tag_homes).with_images(images.clone()));
 
     let drain = config.drain;
-    let running = Running { drain, metrics, tally, peers, discovery, tracker, flights, store, home: home_loop, tasks };
+    let running =
+        Running { drain, metrics, tally, peers, discovery, tracker, flights, images, store, home: home_loop, tasks };
     running.serve_clients(&proxy, listeners.proxy, listeners.further);
     let readiness = Readiness::default();
     running.serve_operators(config, &proxy, listeners.admin, (readiness.clone(), introductions.clone()));
@@ -104,6 +108,17 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
         "the agent runs"
     );
     Ok(running)
+}
+
+/// The side towards registries, with the agent's own logins.
+fn upstream(config: &Config, metrics: &Arc<Metrics>) -> anyhow::Result<Arc<Upstream>> {
+    let mut upstream = Upstream::new(front::upstream(config), metrics.clone())?;
+    for registry in config.registries.values() {
+        if let Some((via, file)) = registry.via.as_ref().zip(registry.credentials_file.clone()) {
+            upstream.add_login(via, file)?;
+        }
+    }
+    Ok(Arc::new(upstream))
 }
 
 /// The cluster's keys, and this node's own for as long as it runs.
@@ -228,10 +243,12 @@ impl Running {
             tracker: self.tracker.clone(),
             store: self.store.clone(),
             flights: self.flights.clone(),
+            images: self.images.clone(),
             preheats: Preheats::new(
                 own_client,
                 config.endpoints.hf.clone(),
                 commander.clone(),
+                self.images.clone(),
                 fronts.clone(),
                 front.clone(),
             ),
@@ -251,8 +268,10 @@ impl Running {
     fn serve_peers(&self, home: HomeHandle, introductions: Option<Arc<Introductions>>) {
         let Some(((_, transport), introductions)) = self.peers.as_ref().zip(introductions) else { return };
         let Tasks { back, backs, .. } = &self.tasks;
+        let images = self.images.clone();
+        let images: ServeImages = Box::new(move |stream| images.clone().serve(stream));
         let uploader =
-            Uploader::new(self.store.clone(), self.flights.clone(), home, introductions, self.metrics.clone());
+            Uploader::new(self.store.clone(), self.flights.clone(), home, introductions, images, self.metrics.clone());
         backs.spawn(uploader.run(transport.clone(), back.clone(), UPLOAD_DRAIN));
     }
 
@@ -261,6 +280,7 @@ impl Running {
         let (store, flights, tracker) = (self.store.clone(), self.flights.clone(), self.tracker.clone());
         self.tasks.keep(repair::run(flights.clone(), config.cache.scrub));
         self.tasks.keep(housekeeping::keep(store.clone(), self.gossip(), tracker.clone()));
+        self.tasks.keep(self.images.clone().run());
         let untaint = taint::take_off(config);
         let Some((gossip, discovery)) = self.gossip().zip(self.discovery.as_ref()) else {
             readiness.set();

@@ -8,6 +8,7 @@ use darter_config::{HostPattern, scalar};
 use darter_tools::get::options::GetArgs;
 
 use super::forget::ForgetArgs;
+use super::images::ImagesArgs;
 use super::node::args::NodeCommand;
 use super::pod::PodCommand;
 use super::preheat::PreheatArgs;
@@ -82,6 +83,8 @@ pub enum Command {
     Why(WhyArgs),
     /// Have this node's agent fetch an image or a file before anybody asks for it.
     Preheat(PreheatArgs),
+    /// List the images that the nodes of the cluster have and keep.
+    Images(ImagesArgs),
     /// Have the cluster ask the registry anew what an image's tag means.
     Forget(ForgetArgs),
     /// Print what has a shell complete darter's commands: source <(darter completion bash).
@@ -115,6 +118,9 @@ pub struct DemoArgs {
     /// Print one JSON object as the last line.
     #[arg(long)]
     pub json: bool,
+    /// Leave the agents running until Ctrl-C, and print the address of an agent's web page.
+    #[arg(long, conflicts_with = "json")]
+    pub stay: bool,
 }
 
 /// Arguments of `darter gen-ca`.

@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use darter_common::model::{self, Model};
 use darter_common::readable::Size;
-use darter_config::host;
+use darter_config::{KEEP_MAX, host};
 use darter_exchange::command::Nodes;
+use darter_images::ImageName;
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
@@ -38,6 +39,9 @@ pub struct PreheatArgs {
     /// Which nodes get it: all, a number, or zone=NAME. This one alone unless told.
     #[arg(long, value_name = "NODES")]
     pub nodes: Option<Nodes>,
+    /// Have so many nodes keep the image, and replace those that leave, until `darter images --release`.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=i64::from(KEEP_MAX)))]
+    pub keep: Option<u8>,
     /// Which agent.
     #[command(flatten)]
     pub agent: Agent,
@@ -83,6 +87,11 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     if let Some(nodes) = &args.nodes {
         request["nodes"] = nodes.to_string().into();
     }
+    if let Some(copies) = args.keep {
+        // An agent of an earlier release lacks this route, and would ignore the order.
+        args.agent.get("/api/v1/images").await?;
+        request["keep"] = copies.into();
+    }
     let (status, answer) = args.agent.call(Method::POST, "/preheats", &request).await?;
     let id = answer["ID"].as_str().filter(|_| status.is_success());
     let Some(id) = id else {
@@ -109,8 +118,9 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             Some("SUCCESS") => {
                 bar.finish_and_clear();
                 let whose = if nodes > 1 { format!("cache of {nodes} nodes") } else { "agent's cache".to_owned() };
+                let kept = args.keep.map(|copies| format!(", and kept on {copies} of the nodes")).unwrap_or_default();
                 // It is there, whether or not somebody reads that.
-                let _ = print(&format!("{} is in the {whose}: {}", args.what, Size(done)));
+                let _ = print(&format!("{} is in the {whose}{kept}: {}", args.what, Size(done)));
                 return Ok(());
             }
             _ => {
@@ -164,6 +174,12 @@ pub(super) fn full_name(name: &str) -> Option<String> {
     let url = image(name)?.url;
     let (repository, tag) = url.strip_prefix("https://")?.rsplit_once("/manifests/")?;
     (!tag.contains(':')).then(|| format!("{}:{tag}", repository.replacen("/v2/", "/", 1)))
+}
+
+/// The name under which the cluster knows an image that is named as docker does.
+pub(super) fn image_name(name: &str) -> Option<ImageName> {
+    let url: http::Uri = image(name)?.url.parse().ok()?;
+    ImageName::of_path(url.authority()?.as_str(), url.path())
 }
 
 /// What `docker login` has kept for a registry, unless a helper keeps it.

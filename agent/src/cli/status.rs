@@ -247,7 +247,7 @@ pub(super) fn line(pull: &Value) -> String {
 }
 
 /// What a pull or a task is called, with no more of a digest than tells it from others.
-fn name(of: &Value) -> String {
+pub(super) fn name(of: &Value) -> String {
     let name = text(of, "name").or_else(|| text(of, "what")).unwrap_or_default();
     match name.split_once('@') {
         Some((name, digest)) => format!("{name}@{}", short(digest)),
@@ -260,12 +260,12 @@ fn text<'a>(of: &'a Value, key: &str) -> Option<Cow<'a, str>> {
     of[key].as_str().map(plain)
 }
 
-fn short(task: &str) -> &str {
+pub(super) fn short(task: &str) -> &str {
     task.get(..DIGEST).unwrap_or(task)
 }
 
 /// Columns as wide as they need to be.
-fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+pub(super) fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned)).chain(rows).collect();
     let mut text = String::new();
     for row in &rows {

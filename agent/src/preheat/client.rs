@@ -1,6 +1,5 @@
 //! A client of this node's own proxy that throws away what it gets, and answers a registry's question for a token.
 
-use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,12 +9,12 @@ use darter_common::headers::FILE_PROGRESS;
 use darter_common::http::send;
 use darter_common::lock::lock;
 use darter_tracker::TaskId;
+use darter_upstream::token;
 use futures_util::StreamExt as _;
 use http::header::{ACCEPT, AUTHORIZATION, HOST, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::{Body as _, Incoming};
-use serde::Deserialize;
 use tokio::time::timeout;
 
 use super::{Connect, Progress};
@@ -50,6 +49,9 @@ pub(super) enum Failure {
     /// It is here, and not everywhere it was wanted.
     #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]
     Nodes { done: usize, wanted: usize, missing: String },
+    /// It is here, and not kept as ordered.
+    #[error(transparent)]
+    Keep(#[from] darter_images::KeepError),
     /// No image of an index is for that platform.
     #[error("{path} has no image for {platform}")]
     Platform { path: String, platform: String },
@@ -142,27 +144,15 @@ impl Client {
     /// Asks the token server that a registry names, with the credentials that were given, as every client does
     /// (distribution specification, token authentication).
     async fn token(&self, url: &Uri, challenge: &str) -> Result<HeaderValue, Failure> {
-        #[derive(Deserialize)]
-        struct Token {
-            #[serde(alias = "access_token")]
-            token: String,
-        }
         let none = |why| Failure::Token { path: url.path().to_owned(), why };
-        let said = parameters(challenge).ok_or_else(|| none("the registry asks for something else than a token"))?;
-        let realm = said.get("realm").ok_or_else(|| none("the registry names no token server"))?;
-        let between = if realm.contains('?') { '&' } else { '?' };
-        let said = ["service", "scope"].into_iter().filter_map(|name| Some((name, said.get(name)?)));
-        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(said).finish();
-        let realm: Uri = format!("{realm}{between}{query}")
-            .parse()
-            .map_err(|_| none("the registry names a token server that is none"))?;
+        let realm =
+            token::server(challenge).ok_or_else(|| none("the registry asks for something else than a token"))?;
         // A password does not go out in the clear because a registry says so.
         let secure = realm.scheme_str() == Some("https") || url.scheme_str() == Some("http");
         let given = self.headers.get(AUTHORIZATION).filter(|_| secure);
         let headers = given.map(|given| (AUTHORIZATION, given.clone())).into_iter().collect();
         let answer = self.ask(&realm, headers).await?.success(&realm).await?.whole(&realm).await?;
-        let token: Token = serde_json::from_slice(&answer).map_err(|_| none("the token server gave none"))?;
-        format!("Bearer {}", token.token).try_into().map_err(|_| none("the token cannot be sent"))
+        token::bearer(&answer).ok_or_else(|| none("the token server gave none"))
     }
 
     async fn ask(&self, url: &Uri, mut headers: HeaderMap) -> Result<Answer, Failure> {
@@ -174,51 +164,5 @@ impl Client {
         *request.headers_mut() = headers;
         let answer = timeout(STALL_MAX, send((self.connect)(), request)).await.map_err(|_| broken(url))?;
         answer.map(Answer).map_err(|_| broken(url))
-    }
-}
-
-/// The parameters of a Bearer challenge (RFC 9110, 11.2); values may be quoted and hold commas then.
-fn parameters(challenge: &str) -> Option<BTreeMap<String, String>> {
-    let (scheme, mut rest) = challenge.trim().split_once(' ')?;
-    if !scheme.eq_ignore_ascii_case("bearer") {
-        return None;
-    }
-    let mut found = BTreeMap::new();
-    while let Some((name, value)) = rest.split_once('=') {
-        let (value, after) = match value.strip_prefix('"') {
-            Some(quoted) => quoted.split_once('"')?,
-            None => value.split_once(',').unwrap_or((value, "")),
-        };
-        found.insert(name.trim_matches([',', ' ']).to_lowercase(), value.to_owned());
-        rest = after;
-    }
-    Some(found)
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn challenges_are_read_as_registries_write_them() {
-        for (challenge, expected) in [
-            (
-                r#"Bearer realm="https://auth.example/token?a=b",service="registry.example",scope="repository:a/b:pull,push""#,
-                Some(vec![
-                    ("realm", "https://auth.example/token?a=b"),
-                    ("scope", "repository:a/b:pull,push"),
-                    ("service", "registry.example"),
-                ]),
-            ),
-            (r#"bearer Realm="https://a/t", service="s""#, Some(vec![("realm", "https://a/t"), ("service", "s")])),
-            ("Bearer error=invalid", Some(vec![("error", "invalid")])),
-            (r#"Basic realm="x""#, None),
-            (r#"Bearer realm="x"#, None),
-            ("", None),
-        ] {
-            let expected = expected.map(|pairs| pairs.into_iter().map(|(a, b)| (a.to_owned(), b.to_owned())).collect());
-            assert_eq!(parameters(challenge), expected, "{challenge}");
-        }
     }
 }

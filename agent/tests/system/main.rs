@@ -39,6 +39,7 @@ mod health;
 mod hostile;
 mod http2;
 mod hub;
+mod images;
 mod imported;
 mod input;
 mod isolated;

@@ -51,7 +51,14 @@ impl Node {
         let members = (member.transport.clone(), member.gossip.roster());
         let introductions = Arc::new(Introductions::new(members, "subject".to_owned(), Arc::default()));
         let (store, home) = (member.store.clone(), member.home.clone());
-        let uploader = Uploader::new(store, flights, home, introductions, member.metrics.clone());
+        let uploader = Uploader::new(
+            store,
+            flights,
+            home,
+            introductions,
+            Box::new(|_| Box::pin(async { Ok(()) })),
+            member.metrics.clone(),
+        );
         let uploads = tokio::spawn(uploader.run(member.transport.clone(), stopping.clone(), PATIENCE));
         Self { member, uploads, stopping }
     }

@@ -65,11 +65,13 @@ pub struct Options {
     pub size_bytes: u64,
     /// Write nothing but one JSON object, and errors.
     pub json: bool,
+    /// Leave the agents running until Ctrl-C, so that their pages can be looked at.
+    pub stay: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { agents: 3, size_bytes: SIZE_BYTES, json: false }
+        Self { agents: 3, size_bytes: SIZE_BYTES, json: false, stay: false }
     }
 }
 
@@ -85,11 +87,11 @@ pub struct DemoError(#[from] anyhow::Error);
 pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>> {
     Box::pin(async move {
         let style = Style::choose(options.json);
-        let interrupted = interruption().context("cannot wait for signals")?;
+        let mut interrupted = std::pin::pin!(interruption().context("cannot wait for signals")?);
         let mut cluster = None;
         let report = tokio::select! {
             report = perform(options, style, &mut cluster) => report,
-            () = interrupted => Err(anyhow!("interrupted")),
+            () = &mut interrupted => Err(anyhow!("interrupted")),
         };
         if let Some(cluster) = cluster {
             // An error brings the log of the agent that is to blame; a wrong figure has no culprit yet.
@@ -97,6 +99,17 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>>
                 for agent in cluster.agents() {
                     let _ = writeln!(std::io::stderr(), "{} wrote at last:\n{}", agent.name(), agent.log_tail());
                 }
+            }
+            if let Some(agent) = cluster.agents().first().filter(|_| options.stay && report.is_ok()) {
+                say(
+                    style,
+                    &format!(
+                        "the page of {} is at http://{}/; Ctrl-C ends the demo",
+                        agent.name(),
+                        agent.addresses().admin
+                    ),
+                );
+                interrupted.await;
             }
             cluster.stop().await.context("cannot remove the agents' files")?;
         }

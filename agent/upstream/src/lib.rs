@@ -1,6 +1,6 @@
 //! Registries: passing a client's request on, and getting pieces of a blob on the client's behalf.
 //!
-//! The agent has no credentials of its own. It asks the URL that its client asked, with the headers that the client
+//! The agent has no credentials of its own, unless the operator gives it a `login`. It asks the URL that its client asked, with the headers that the client
 //! sent; what answers that with a redirect is followed (for blobs only), without the credentials as soon as it leads to
 //! another origin. Nothing here looks into a blob: whether the bytes are right is found out in the store.
 //!
@@ -8,12 +8,14 @@
 //! `redirect` and `led` (where the bytes are), `fetch` (pieces), `limit` (how much at a time).
 
 pub mod dial;
+pub mod token;
 
 mod body;
 mod fetch;
 mod headers;
 mod led;
 mod limit;
+mod login;
 mod pool;
 mod redirect;
 mod target;
@@ -24,6 +26,7 @@ pub use fetch::{BlobOrigin, FilePart, OriginError, RangeBody};
 pub use fetch::{content_length, content_range, is_encoded};
 pub use headers::{Credential, Redacted, strip_hop_by_hop};
 pub use limit::FETCHES_MAX;
+pub use login::{CREDENTIALS_BYTES_MAX, basic_credentials};
 pub use redirect::Asked;
 pub use target::{TargetError, resolve};
 pub use version::FileVersion;
@@ -31,6 +34,7 @@ pub use version::FileVersion;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,6 +55,7 @@ use crate::dial::tls::{RegistryTls, SetupError};
 use crate::dial::{DialError, Dialer};
 use led::Led;
 use limit::{Limits, Pause};
+use login::Login;
 use pool::{Key, Pool, Purpose};
 use target::Target;
 
@@ -114,6 +119,14 @@ pub enum UpstreamError {
         /// For how long.
         retry_after: Duration,
     },
+    /// The agent's own credentials are of no use. The operator's mistake; the registry gave nothing.
+    #[error("the agent cannot log in at {host} with the credentials in credentials_file: {reason}")]
+    Login {
+        /// Where.
+        host: String,
+        /// Why not.
+        reason: String,
+    },
     /// No answer came in time. May be retried; the request may have had its effect.
     #[error("{host} did not answer in time")]
     TimedOut {
@@ -126,7 +139,7 @@ impl UpstreamError {
     /// Whether the registry is down or out of reach, as opposed to a request that this agent would not make.
     pub fn is_down(&self) -> bool {
         match self {
-            Self::Setup(_) | Self::Target(_) => false,
+            Self::Setup(_) | Self::Target(_) | Self::Login { .. } => false,
             Self::Dial(error) => error.is_down(),
             Self::Exchange { .. } | Self::Busy { .. } | Self::TimedOut { .. } => true,
         }
@@ -137,7 +150,9 @@ impl UpstreamError {
         match self {
             Self::Target(_) => true,
             Self::Dial(error) => error.is_refused(),
-            Self::Setup(_) | Self::Exchange { .. } | Self::Busy { .. } | Self::TimedOut { .. } => false,
+            Self::Setup(_) | Self::Login { .. } | Self::Exchange { .. } | Self::Busy { .. } | Self::TimedOut { .. } => {
+                false
+            }
         }
     }
 }
@@ -149,6 +164,7 @@ pub struct Upstream {
     pool: Pool,
     limits: Limits,
     led: Led,
+    logins: Vec<Login>,
     metrics: Arc<Metrics>,
 }
 
@@ -178,7 +194,13 @@ impl Upstream {
         local_hosts.extend(policies.into_keys());
         let egress = Arc::new(Egress::new(Dialer::new(&listeners, local_hosts), proxies, tls));
         let pool = Pool::new(egress.clone());
-        Self { egress, insecure, pool, limits: Limits::new(), led: Led::new(), metrics }
+        Self { egress, insecure, pool, limits: Limits::new(), led: Led::new(), logins: Vec::new(), metrics }
+    }
+
+    /// Reads everything below `via` with the credentials in `file`, whoever the client is.
+    pub fn add_login(&mut self, via: &Uri, file: PathBuf) -> Result<(), UpstreamError> {
+        self.logins.push(Login::new(self.target(via)?, file));
+        Ok(())
     }
 
     /// Passes one request on to where its absolute URI says, streaming both bodies. Headers that belong to one
@@ -216,10 +238,25 @@ impl Upstream {
         Target::new(url, &self.insecure)
     }
 
+    /// A request without a body, with the agent's own credentials where it has some. The login with the longest path counts.
+    async fn ask(
+        &self,
+        purpose: Purpose,
+        target: &Target,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Result<Response<Incoming>, UpstreamError> {
+        let covering = self.logins.iter().filter_map(|login| Some((login, login.repository(target)?)));
+        match covering.min_by_key(|(_, repository)| repository.len()) {
+            Some(login) => Box::pin(self.ask_logged_in(login, purpose, target, method, headers.clone())).await,
+            None => self.ask_as_given(purpose, target, method, headers).await,
+        }
+    }
+
     /// A request without a body. None is made to who wants to be left alone. It is made once more if the connection was closed before
     /// an answer began, or led nowhere any more: a registry may close an idle connection at the very moment that it is used again, and a
     /// firewall may forget it.
-    async fn ask(
+    async fn ask_as_given(
         &self,
         purpose: Purpose,
         target: &Target,

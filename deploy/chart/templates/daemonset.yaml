@@ -1,4 +1,4 @@
-{{- if and .Values.containerd (not .Values.config.registries) }}
+{{- if and .Values.containerd (not .Values.config.registries) (not .Values.config.repositories) }}
 {{- fail "containerd needs the registries that are meant, in config.registries" }}
 {{- end }}
 {{- if and .Values.docker.ca (not (dig "hijack" "hosts" list .Values.config)) }}
@@ -6,6 +6,7 @@
 {{- end }}
 {{- $admin := include "darter.port.admin" . }}
 {{- $host := include "darter.admin.host" . }}
+{{- $blobs := .Values.runtimeBlobs | default (and .Values.runtimeSocket "/var/lib/containerd/io.containerd.content.v1.content/blobs") }}
 # Why it is so is in deploy/kustomize/base/daemonset.yaml; `cargo xtask deploy` holds both against each other.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -49,6 +50,9 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
+        {{- if .Values.runtimeSocket }}
+        supplementalGroups: [0] # the group of containerd's socket
+        {{- end }}
         seccompProfile: {type: RuntimeDefault}
         {{- if .Values.selinux }}
         seLinuxOptions: {type: spc_t}
@@ -105,8 +109,11 @@ spec:
             - {name: DARTER_HIJACK_CERT, value: /etc/darter/ca/ca.crt}
             - {name: DARTER_HIJACK_KEY, value: /etc/darter/ca/ca.key}
             {{- end }}
-            {{- with .Values.runtimeBlobs }}
+            {{- with $blobs }}
             - {name: DARTER_CACHE_RUNTIME_BLOBS, value: {{ . | quote }}}
+            {{- end }}
+            {{- with .Values.runtimeSocket }}
+            - {name: DARTER_CACHE_RUNTIME_SOCKET, value: {{ . | quote }}}
             {{- end }}
             {{- if .Values.nodeCAs }}
             - {name: SSL_CERT_FILE, value: /etc/darter/node-cas.crt}
@@ -141,8 +148,12 @@ spec:
             {{- if .Values.docker.ca }}
             - {name: ca, mountPath: /etc/darter/ca, readOnly: true}
             {{- end }}
-            {{- with .Values.runtimeBlobs }}
+            {{- with $blobs }}
             - {name: runtime-blobs, mountPath: {{ . | quote }}, readOnly: true}
+            {{- end }}
+            {{- with .Values.runtimeSocket }}
+            # The folder, since containerd makes its socket anew at each start. Mounts of containers below it must be able to go.
+            - {name: runtime-socket, mountPath: {{ dir . | quote }}, readOnly: true, mountPropagation: HostToContainer}
             {{- end }}
             {{- if .Values.nodeCAs }}
             - {name: node-cas, mountPath: /etc/darter/node-cas.crt, readOnly: true}
@@ -155,9 +166,13 @@ spec:
         - name: ca
           secret: {secretName: {{ .Values.docker.ca | quote }}, defaultMode: 288} # 0440
         {{- end }}
-        {{- with .Values.runtimeBlobs }}
+        {{- with $blobs }}
         - name: runtime-blobs
           hostPath: {path: {{ . | quote }}, type: DirectoryOrCreate}
+        {{- end }}
+        {{- with .Values.runtimeSocket }}
+        - name: runtime-socket
+          hostPath: {path: {{ dir . | quote }}, type: DirectoryOrCreate}
         {{- end }}
         {{- with .Values.nodeCAs }}
         - name: node-cas

@@ -36,6 +36,9 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Uploads to silent peers that go on beside those that have slots: with them they bound the bytes of pieces in memory.
 const LINGERING_MAX: usize = 4 * Tuning::DEFAULT.uploads;
 
+/// Serves a stream that began with [`Open::Images`].
+pub type ServeImages = Box<dyn Fn(Stream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
+
 /// Serves peers.
 pub struct Uploader {
     store: Arc<Store>,
@@ -45,6 +48,7 @@ pub struct Uploader {
     limits: Arc<RateLimits>,
     traces: Traces,
     introductions: Arc<Introductions>,
+    images: ServeImages,
     desk: Mutex<Desk>,
     lingering: Semaphore,
 }
@@ -166,11 +170,12 @@ impl Uploader {
         flights: Arc<Flights>,
         home: HomeHandle,
         introductions: Arc<Introductions>,
+        images: ServeImages,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         let (desk, lingering) = (Mutex::default(), Semaphore::new(LINGERING_MAX));
         let (limits, traces) = (flights.limits(), flights.traces());
-        let uploader = Self { store, flights, home, metrics, limits, traces, introductions, desk, lingering };
+        let uploader = Self { store, flights, home, metrics, limits, traces, introductions, images, desk, lingering };
         uploader.show_slots();
         Arc::new(uploader)
     }
@@ -227,6 +232,7 @@ impl Uploader {
                 command::obey((peer, command), &self.flights, &self.store, &mut stream).await
             }
             Some(Open::Introduce) => stream.send_last(&self.introductions.own()).await,
+            Some(Open::Images) => (self.images)(stream).await,
             Some(Open::Ask { task, holds }) => self.line(peer, task, holds, stream, transport).await,
             Some(Open::Piece { task, piece, ticket }) => {
                 let upload = self.clone().piece(peer, task, piece, Ticket(ticket), stream, transport);

@@ -4,6 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use darter_config::WhenRegistryDown;
+use darter_images::manifest::{Descriptor, Manifest};
 use darter_tracker::Digest;
 use darter_upstream::Credential;
 use lru::LruCache;
@@ -11,7 +12,6 @@ use tokio::time::Instant;
 
 use super::asker::Asker;
 use super::{Question, Repository, Verdict, described};
-use crate::manifest::{Descriptor, Manifest};
 
 /// How long a yes holds, from when the registry was asked. A revoked right ends within it.
 pub(super) const YES: Duration = Duration::from_secs(60);

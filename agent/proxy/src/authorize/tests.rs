@@ -7,12 +7,12 @@ mod held;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use darter_images::manifest::Descriptor;
 use darter_testing::{Origin, Reply, Seen, origin, reply, serve, upstream, upstream_with};
 use futures_util::future::join_all;
 
 use super::memory::{NO, SEEN, YES};
 use super::*;
-use crate::manifest::Descriptor;
 
 const BLOB: &[u8] = b"0123456789";
 const LENGTH: u64 = BLOB.len() as u64;

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use spelling::OwnSpelling;
 
 /// What a manifest is, by its media type. Nothing else that looks like one is taken for one (S27).
-pub(super) const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
+pub const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
     (OCI_MANIFEST, ManifestType::OciImage),
     (OCI_INDEX, ManifestType::OciIndex),
     (DOCKER_MANIFEST, ManifestType::DockerImage),
@@ -25,8 +25,18 @@ pub(super) const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
 ];
 
 /// What a media type stands for.
-pub(super) fn named(media_type: &str) -> Option<ManifestType> {
+pub fn named(media_type: &str) -> Option<ManifestType> {
     MANIFEST_TYPES.into_iter().find(|(name, _)| *name == media_type).map(|(_, it)| it)
+}
+
+/// The media type of a kind of manifest.
+pub fn media_type(kind: ManifestType) -> &'static str {
+    match kind {
+        ManifestType::OciImage => OCI_MANIFEST,
+        ManifestType::OciIndex => OCI_INDEX,
+        ManifestType::DockerImage => DOCKER_MANIFEST,
+        ManifestType::DockerList => DOCKER_LIST,
+    }
 }
 
 /// Bytes of a manifest that are looked at (S26); registries refuse larger ones too. A larger one still passes through.
@@ -103,7 +113,7 @@ struct Entry<'a> {
 }
 
 /// What a manifest says that it is, if it says so once.
-pub(super) fn own_type(body: &[u8]) -> Option<&str> {
+pub fn own_type(body: &[u8]) -> Option<&str> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Typed<'a> {

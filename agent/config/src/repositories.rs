@@ -1,0 +1,138 @@
+//! Section `repositories`: which images need no registry, and how many nodes keep them.
+
+use std::str::FromStr;
+
+use darter_common::host::HostPort;
+
+use super::read::{Reader, join};
+use super::scalar;
+use super::tree::Node;
+
+/// The most nodes that keep one image. Each of them asks all others once a minute; `preheat --nodes` is for more.
+pub const KEEP_MAX: u8 = 16;
+
+/// The settings of repositories.
+#[derive(Clone, Debug, Default)]
+pub struct Repositories(Vec<(RepositoryPattern, RepositoryPolicy)>);
+
+/// The settings of one repository.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RepositoryPolicy {
+    /// Whether every client gets an image that some node has, where the registry does not give it.
+    pub shared: bool,
+    /// The number of nodes that keep its latest images.
+    pub keep: u8,
+}
+
+/// A repository, or with `/*` at the end all that are below a path.
+#[derive(Clone, Debug)]
+struct RepositoryPattern {
+    registry: HostPort,
+    /// With the registry, and without the `*`.
+    text: String,
+}
+
+impl Repositories {
+    /// The settings of `registry.example.org/team/app`. The longest pattern that matches counts.
+    #[must_use]
+    pub fn policy(&self, repository: &str) -> RepositoryPolicy {
+        let matching = self.0.iter().filter(|(pattern, _)| pattern.matches(repository));
+        matching.max_by_key(|(pattern, _)| pattern.text.len()).map(|(_, policy)| *policy).unwrap_or_default()
+    }
+
+    /// Whether a registry has a shared repository.
+    #[must_use]
+    pub fn shares_any(&self, registry: &HostPort) -> bool {
+        self.0
+            .iter()
+            .any(|(pattern, policy)| policy.shared && pattern.registry.in_image_names() == registry.in_image_names())
+    }
+
+    pub(super) fn registries(&self) -> impl Iterator<Item = &HostPort> {
+        self.0.iter().map(|(pattern, _)| &pattern.registry)
+    }
+
+    pub(super) fn read(reader: &mut Reader<'_>) -> Self {
+        const PATH: &str = "repositories";
+        let mut all = Vec::new();
+        let map = reader.node(PATH).and_then(|node| reader.any_map(node, PATH));
+        for entry in map.map_or(&[][..], Node::entries) {
+            let path = join(PATH, &entry.key);
+            let pattern =
+                entry.key.parse().map_err(|error: &str| reader.problem_at(&entry.place, path.as_str(), error));
+            let Some(map) = reader.map(&entry.node, &path, &["shared", "keep"]) else { continue };
+            let shared = reader.field(map, &path, "shared", scalar::boolean).unwrap_or(false);
+            let keep = reader.field(map, &path, "keep", |text| {
+                text.parse()
+                    .ok()
+                    .filter(|keep| *keep <= KEEP_MAX)
+                    .ok_or_else(|| format!("must be 0 to {KEEP_MAX} nodes"))
+            });
+            all.extend(pattern.map(|pattern| (pattern, RepositoryPolicy { shared, keep: keep.unwrap_or(0) })));
+        }
+        Self(all)
+    }
+}
+
+impl RepositoryPattern {
+    fn matches(&self, repository: &str) -> bool {
+        if self.text.ends_with('/') { repository.starts_with(&self.text) } else { repository == self.text }
+    }
+}
+
+impl FromStr for RepositoryPattern {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const FORM: &str = "write the registry and the repository without a tag, as in registry.example.org/team/app, \
+                            registry.example.org/team/* or docker.io/library/alpine";
+        let (registry, path) = text.split_once('/').ok_or(FORM)?;
+        let is_letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
+        let mut segments = text.strip_suffix("/*").unwrap_or(text).split('/').skip(1);
+        let is_host = registry.contains(['.', ':']) || registry == "localhost";
+        if !is_host || !segments.all(|segment| !segment.is_empty() && segment.bytes().all(is_letter)) {
+            return Err(FORM);
+        }
+        let registry: HostPort = registry.parse()?;
+        Ok(Self { text: format!("{}/{}", registry.in_image_names(), path.trim_end_matches('*')), registry })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Config;
+
+    #[test]
+    fn the_longest_pattern_counts_and_names_its_registry() {
+        let text = "repositories: {r.example/team/*: {shared: true, keep: 2}, r.example/team/vault: {}, index.docker.io/*: {keep: 1}}";
+        let config = Config::parse("f.yaml", text, std::iter::empty()).unwrap();
+        for (repository, shared, keep) in [
+            ("r.example/team/a/b", true, 2),
+            ("r.example/team/vault", false, 0),
+            ("r.example/team", false, 0),
+            ("r.example/teams/a", false, 0),
+            ("r.example:5000/team/a", false, 0),
+            ("docker.io/library/a", false, 1),
+        ] {
+            assert_eq!(config.repositories.policy(repository), RepositoryPolicy { shared, keep }, "{repository}");
+        }
+        assert!(config.registries.contains_key(&"r.example".parse().unwrap()));
+    }
+
+    #[test]
+    fn a_pattern_that_would_never_match_is_refused() {
+        for wrong in [
+            "*",
+            "alpine",
+            "team/app",
+            "r.example/",
+            "r.example/a:1",
+            "r.example/a*",
+            "r.example/*/a",
+            "https://r.example/a",
+        ] {
+            assert!(wrong.parse::<RepositoryPattern>().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Asks containerd for its images, over gRPC on its socket. Both calls only read.
+//!
+//! The messages have the fields of `containerd.services.namespaces.v1` and `containerd.services.images.v1` that are needed here.
+
+use std::io;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use http::Request;
+use http::header::{CONTENT_TYPE, TE};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::client::conn::http2::{SendRequest, handshake};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use tokio::net::UnixStream;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::image::{ImageName, ImagePart};
+use crate::manifest;
+
+/// The longest answer, which is also the most that containerd sends by default: some 50,000 names.
+const ANSWER_BYTES_MAX: usize = 16 << 20;
+
+/// A gRPC message begins with a flag for compression and its length.
+const PREFIX_BYTES: usize = 5;
+
+/// A name, and the manifest that it stands for.
+#[derive(Clone, Debug)]
+pub(crate) struct ImageRecord {
+    pub(crate) name: ImageName,
+    pub(crate) named_at: SystemTime,
+    pub(crate) root: ImagePart,
+}
+
+/// The images of all namespaces: `k8s.io` has those of Kubernetes, `moby` those of docker.
+pub(crate) async fn images(socket: &Path) -> io::Result<Vec<ImageRecord>> {
+    let stream = TokioIo::new(UnixStream::connect(socket).await?);
+    let (mut sender, connection) = handshake(TokioExecutor::new(), stream).await.map_err(io::Error::other)?;
+    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let namespaces: NamespaceList = list(&mut sender, "namespaces.v1.Namespaces", "default").await?;
+    let mut records = Vec::new();
+    for namespace in namespaces.namespaces {
+        let listed: ImageList = list(&mut sender, "images.v1.Images", &namespace.name).await?;
+        records.extend(listed.images.into_iter().filter_map(record));
+    }
+    Ok(records)
+}
+
+/// Calls `List` of a service with an empty request.
+async fn list<T: Message + Default>(
+    sender: &mut SendRequest<Full<Bytes>>,
+    service: &str,
+    namespace: &str,
+) -> io::Result<T> {
+    let request = Request::post(format!("http://localhost/containerd.services.{service}/List"))
+        .header(CONTENT_TYPE, "application/grpc")
+        .header(TE, "trailers")
+        .header("containerd-namespace", namespace)
+        .body(Full::new(Bytes::from_static(&[0; PREFIX_BYTES])))
+        .map_err(io::Error::other)?;
+    let (head, body) = sender.send_request(request).await.map_err(io::Error::other)?.into_parts();
+    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(io::Error::other)?;
+    // An answer without a message has its status in the head.
+    let status = body.trailers().unwrap_or(&head.headers);
+    if status.get("grpc-status").is_none_or(|code| code != "0") {
+        let message = status.get("grpc-message").and_then(|message| message.to_str().ok());
+        return Err(io::Error::other(message.unwrap_or("the answer is not containerd's")));
+    }
+    T::decode(body.to_bytes().get(PREFIX_BYTES..).unwrap_or_default()).map_err(io::Error::other)
+}
+
+/// Leaves out the names that no client can pull, such as the bare image ID that Kubernetes adds.
+fn record(image: ImageMessage) -> Option<ImageRecord> {
+    let (target, time) = image.target.zip(image.updated_at)?;
+    let since_epoch = Duration::from_secs(time.seconds).checked_add(Duration::from_nanos(time.nanos.into()))?;
+    let manifest = Some(manifest::named(&target.media_type)?);
+    Some(ImageRecord {
+        name: image.name.parse().ok()?,
+        named_at: SystemTime::UNIX_EPOCH.checked_add(since_epoch)?,
+        root: ImagePart { digest: target.digest.parse().ok()?, length: target.size, manifest },
+    })
+}
+
+#[derive(Message)]
+struct NamespaceList {
+    #[prost(message, repeated, tag = "1")]
+    namespaces: Vec<NamespaceMessage>,
+}
+
+#[derive(Message)]
+struct NamespaceMessage {
+    #[prost(string, tag = "1")]
+    name: String,
+}
+
+#[derive(Message)]
+struct ImageList {
+    #[prost(message, repeated, tag = "1")]
+    images: Vec<ImageMessage>,
+}
+
+#[derive(Message)]
+struct ImageMessage {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, optional, tag = "3")]
+    target: Option<DescriptorMessage>,
+    #[prost(message, optional, tag = "8")]
+    updated_at: Option<Timestamp>,
+}
+
+#[derive(Message)]
+struct DescriptorMessage {
+    #[prost(string, tag = "1")]
+    media_type: String,
+    #[prost(string, tag = "2")]
+    digest: String,
+    #[prost(uint64, tag = "3")]
+    size: u64,
+}
+
+#[derive(Message)]
+struct Timestamp {
+    #[prost(uint64, tag = "1")]
+    seconds: u64,
+    #[prost(uint32, tag = "2")]
+    nanos: u32,
+}

@@ -1,0 +1,170 @@
+//! Finds the parts of an image on this node: in the cache, or among the blobs of the container runtime.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use darter_common::image::Manifest as AnyManifest;
+use darter_store::Store;
+use darter_store::verify::Whole;
+use darter_swarm::tags::ManifestType;
+use darter_tracker::Digest;
+
+use crate::image::{ImagePart, PARTS_MAX};
+use crate::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
+
+/// The blobs of this node.
+pub(crate) struct Content {
+    store: Arc<Store>,
+    runtime_blobs: Option<PathBuf>,
+}
+
+impl Content {
+    pub(crate) fn new(store: Arc<Store>, runtime_blobs: Option<PathBuf>) -> Self {
+        Self { store, runtime_blobs }
+    }
+
+    /// The parts of all platforms of an image that are whole here, `root` first; `None` if no platform is.
+    ///
+    /// An index may list any digest, so `in_repository` says which manifests belong to it.
+    pub(crate) async fn parts(
+        &self,
+        root: ImagePart,
+        in_repository: impl Fn(Digest) -> bool,
+    ) -> Option<Vec<ImagePart>> {
+        let mut parts = Vec::new();
+        let mut seen = BTreeSet::new();
+        let mut manifests = VecDeque::from([root]);
+        while let Some(part) = manifests.pop_front() {
+            let Some((kind, bytes)) = part.manifest.zip(self.read(part).await) else { continue };
+            if matches!(kind, ManifestType::OciIndex | ManifestType::DockerList) {
+                parts.push(part);
+                manifests
+                    .extend(platforms(&bytes).filter(|child| in_repository(child.digest) && seen.insert(child.digest)));
+            } else if let Some(blobs) = self.blobs(kind, &bytes).await {
+                parts.push(part);
+                parts.extend(blobs.into_iter().filter(|blob| seen.insert(blob.digest)));
+            }
+            if seen.len() >= PARTS_MAX {
+                return None;
+            }
+        }
+        parts.iter().any(|part| part.manifest.is_none()).then_some(parts)
+    }
+
+    /// Whether all of these parts are whole here.
+    pub(crate) async fn has_all(&self, parts: &[ImagePart]) -> bool {
+        for part in parts {
+            if !self.is_cached(*part) && self.runtime_file(*part).await.is_none() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// The blobs of one platform, if all of them are here.
+    async fn blobs(&self, kind: ManifestType, manifest: &[u8]) -> Option<Vec<ImagePart>> {
+        let blobs = Manifest::parse(manifest::media_type(kind), manifest)?.blobs.into_iter();
+        let blobs: Vec<_> =
+            blobs.map(|blob| ImagePart { digest: blob.digest, length: blob.size, manifest: None }).collect();
+        self.has_all(&blobs).await.then_some(blobs)
+    }
+
+    async fn read(&self, part: ImagePart) -> Option<Vec<u8>> {
+        if part.length > MANIFEST_BYTES_MAX as u64 {
+            return None;
+        }
+        if self.is_cached(part) {
+            let mut reader = self.store.find(&part.task())?.reader(0..part.length);
+            let mut bytes = Vec::new();
+            while let Some(chunk) = reader.next().await.ok()? {
+                bytes.extend_from_slice(&chunk);
+            }
+            return Some(bytes);
+        }
+        let bytes = tokio::fs::read(self.runtime_file(part).await?).await.ok()?;
+        let mut hasher = Whole::new(&part.digest);
+        hasher.update(&bytes);
+        hasher.matches(&part.digest).then_some(bytes)
+    }
+
+    fn is_cached(&self, part: ImagePart) -> bool {
+        // Files have tasks whose names look like digests, and no image may list them.
+        part.task().content() == Some(part.digest)
+            && self
+                .store
+                .look(&part.task())
+                .is_some_and(|(cut, held)| cut.length() == part.length && held.count() == cut.pieces())
+    }
+
+    async fn runtime_file(&self, part: ImagePart) -> Option<PathBuf> {
+        let path = self.runtime_blobs.as_ref()?.join(part.digest.algorithm()).join(part.digest.hex());
+        let file = tokio::fs::symlink_metadata(&path).await.ok()?;
+        (file.is_file() && file.len() == part.length).then_some(path)
+    }
+}
+
+/// The manifests that an index lists.
+fn platforms(index: &[u8]) -> impl Iterator<Item = ImagePart> + use<> {
+    let index: AnyManifest = serde_json::from_slice(index).unwrap_or_default();
+    index.manifests.into_iter().filter(|entry| entry.urls.is_empty()).filter_map(|entry| {
+        let manifest = Some(manifest::named(&entry.media_type?)?);
+        Some(ImagePart { digest: entry.digest.parse().ok()?, length: entry.size, manifest })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::time::Duration;
+
+    use darter_common::image::OCI_MANIFEST;
+    use darter_store::{Settings, Space};
+    use serde_json::{Value, json};
+    use sha2::{Digest as _, Sha256};
+
+    use super::*;
+
+    fn content(folder: &Path) -> Content {
+        std::fs::create_dir(folder.join("sha256")).unwrap();
+        let settings = Settings {
+            dir: folder.join("cache"),
+            runtime_blobs: None,
+            max_size: Space::Bytes(0),
+            min_free: Space::Bytes(0),
+            relay_bytes: 0,
+            idle: Duration::ZERO,
+            verify_before_stream: false,
+            memory_bytes: 0,
+            put_off: Duration::ZERO,
+        };
+        Content::new(Store::open(settings, Arc::default()).unwrap(), Some(folder.to_owned()))
+    }
+
+    fn entry(part: ImagePart) -> Value {
+        json!({"mediaType": OCI_MANIFEST, "digest": part.digest.to_string(), "size": part.length})
+    }
+
+    #[tokio::test]
+    async fn an_image_has_the_platforms_that_are_whole_and_in_its_repository() {
+        let folder = tempfile::tempdir().unwrap();
+        let content = content(folder.path());
+        let file = |digest: Digest| folder.path().join("sha256").join(digest.hex());
+        let put = |value: Value, manifest| {
+            let text = value.to_string();
+            let digest = Digest::Sha256(Sha256::digest(&text).into());
+            std::fs::write(file(digest), &text).unwrap();
+            ImagePart { digest, length: text.len() as u64, manifest }
+        };
+        let layers = ["amd64", "arm64"].map(|name| put(json!(name), None));
+        let [amd, arm] = layers.map(|layer| put(json!({"layers": [entry(layer)]}), Some(ManifestType::OciImage)));
+        let index = put(json!({"manifests": [entry(amd), entry(arm)]}), Some(ManifestType::OciIndex));
+
+        assert_eq!(content.parts(index, |_| true).await.unwrap(), [index, amd, layers[0], arm, layers[1]]);
+        assert_eq!(content.parts(index, |digest| digest == arm.digest).await.unwrap(), [index, arm, layers[1]]);
+        std::fs::remove_file(file(layers[1].digest)).unwrap();
+        assert_eq!(content.parts(index, |_| true).await.unwrap(), [index, amd, layers[0]]);
+        std::fs::remove_file(file(layers[0].digest)).unwrap();
+        assert_eq!(content.parts(index, |_| true).await, None);
+    }
+}

@@ -1,0 +1,151 @@
+//! The images of this node: those that containerd has, those that clients pulled through the agent, and those that it keeps.
+//!
+//! Only names are remembered. Each question checks that the blobs are still here.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+
+use darter_common::lock::lock;
+use lru::LruCache;
+use tokio::time::{Instant, timeout};
+
+use crate::containerd::{self, ImageRecord};
+use crate::content::Content;
+use crate::image::{Image, ImageName, ImagePart, ImageSummary};
+
+/// Names of pulled manifests; the one that was pulled longest ago is forgotten. An image has two or three.
+const PULLED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+
+/// containerd is asked at most once in this time, and has as long to answer. Its last answer stays in force meanwhile.
+const RUNTIME_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The images of this node.
+pub(crate) struct Inventory {
+    content: Content,
+    socket: Option<PathBuf>,
+    /// When containerd was asked last, and its last answer.
+    runtime: tokio::sync::Mutex<(Option<Instant>, Vec<ImageRecord>)>,
+    problem: Mutex<Option<String>>,
+    pulled: Mutex<LruCache<ImageName, ImageRecord>>,
+    kept: Mutex<Vec<Image>>,
+}
+
+impl Inventory {
+    pub(crate) fn new(content: Content, socket: Option<PathBuf>) -> Self {
+        Self {
+            content,
+            socket,
+            runtime: tokio::sync::Mutex::default(),
+            problem: Mutex::default(),
+            pulled: Mutex::new(LruCache::new(PULLED_MAX)),
+            kept: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn note_pulled(&self, name: ImageName, root: ImagePart) {
+        lock(&self.pulled).put(name.clone(), ImageRecord { name, named_at: SystemTime::now(), root });
+    }
+
+    /// Notes an image that a client pulls from other nodes. That does not make its name any younger.
+    pub(crate) fn note_found(&self, image: &Image) {
+        let manifests = image.parts.iter().filter(|part| part.manifest.is_some());
+        let by_digest = manifests.map(|part| (image.name.with_digest(part.digest), *part));
+        let mut pulled = lock(&self.pulled);
+        for (name, root) in by_digest.chain(image.root().map(|root| (image.name.clone(), root))) {
+            if pulled.peek(&name).is_none_or(|known| known.named_at < image.named_at) {
+                pulled.put(name.clone(), ImageRecord { name, named_at: image.named_at, root });
+            }
+        }
+    }
+
+    pub(crate) fn set_kept(&self, images: Vec<Image>) {
+        *lock(&self.kept) = images;
+    }
+
+    /// Why containerd cannot be asked, and the cure.
+    pub(crate) fn problem(&self) -> Option<String> {
+        lock(&self.problem).clone()
+    }
+
+    /// The latest image that has this tag, or a part with this digest.
+    pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
+        let by_digest = name.digest().is_some();
+        let images = self.images(|known| known == name || by_digest && known.repository() == name.repository()).await;
+        images.into_iter().find(|image| image.part(name).is_some())
+    }
+
+    pub(crate) async fn list(&self) -> Vec<ImageSummary> {
+        let images = self.distinct_images(|_| true).await;
+        let kept = lock(&self.kept);
+        let summary = |image: Image| {
+            Some(ImageSummary {
+                digest: image.root()?.digest,
+                bytes: image.parts.iter().map(|part| part.length).sum(),
+                is_kept: kept.iter().any(|kept| kept.name == image.name && kept.root() == image.root()),
+                name: image.name,
+            })
+        };
+        images.into_iter().filter_map(summary).collect()
+    }
+
+    /// The wanted images as people count them, the latest first: each name once, and no digest that is a part of another image.
+    pub(crate) async fn distinct_images(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<Image> {
+        let mut images = self.images(wanted).await;
+        let mut taken = BTreeSet::new();
+        for image in &images {
+            let manifests = image.parts.iter().filter(|part| part.manifest.is_some());
+            taken.extend(manifests.map(|part| image.name.with_digest(part.digest)).filter(|name| *name != image.name));
+        }
+        images.retain(|image| taken.insert(image.name.clone()));
+        images
+    }
+
+    /// The wanted images that are whole here, the latest first. A name may come more than once.
+    pub(crate) async fn images(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<Image> {
+        let mut records: Vec<_> =
+            self.runtime_records(&wanted).await.into_iter().map(|record| (record, true)).collect();
+        let pulled = |(name, record): (&ImageName, &ImageRecord)| wanted(name).then(|| (record.clone(), false));
+        records.extend(lock(&self.pulled).iter().filter_map(pulled));
+        let mut images = Vec::new();
+        for (ImageRecord { name, named_at, root }, in_runtime) in records {
+            let in_repository = |digest| in_runtime || lock(&self.pulled).contains(&name.with_digest(digest));
+            if let Some(parts) = self.content.parts(root, in_repository).await {
+                images.push(Image { name, named_at, parts });
+            }
+        }
+        let kept: Vec<Image> = lock(&self.kept).iter().filter(|image| wanted(&image.name)).cloned().collect();
+        for image in kept {
+            if self.content.has_all(&image.parts).await {
+                images.push(image);
+            }
+        }
+        images.sort_by_key(|image| Reverse(image.named_at));
+        images
+    }
+
+    async fn runtime_records(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<ImageRecord> {
+        let Some(socket) = &self.socket else { return Vec::new() };
+        let (asked, records) = &mut *self.runtime.lock().await;
+        if asked.is_none_or(|asked| asked.elapsed() >= RUNTIME_INTERVAL) {
+            let answer =
+                timeout(RUNTIME_INTERVAL, containerd::images(socket)).await.unwrap_or_else(|late| Err(late.into()));
+            *asked = Some(Instant::now());
+            let problem = answer.map(|listed| *records = listed).err().map(|error| {
+                format!(
+                    "containerd does not list its images at {}: {error}. cache.runtime_socket has to name its socket, and the \
+                     agent's user has to be in the socket's group",
+                    socket.display()
+                )
+            });
+            let before = std::mem::replace(&mut *lock(&self.problem), problem.clone());
+            if let (None, Some(problem)) = (before, problem) {
+                tracing::warn!("{problem}");
+            }
+        }
+        records.iter().filter(|record| wanted(&record.name)).cloned().collect()
+    }
+}

@@ -1,0 +1,282 @@
+//! Has a number of nodes keep an image, and replaces a node that leaves.
+//!
+//! All members rank the nodes alike (`placement`). Each node that holds an order goes down that list now and then, until enough nodes
+//! have confirmed it. A node that was not needed for that drops its own order (`ledger`). So there is no coordinator, and a copy is
+//! given up only after its replacement is whole.
+
+mod ledger;
+mod placement;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use darter_common::lock::lock;
+use darter_config::{Config, Repositories};
+use darter_exchange::gossip::Member;
+use darter_exchange::pull::Flights;
+use darter_store::Store;
+use darter_swarm::times;
+use darter_tracker::Digest;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use crate::image::{Image, ImageName, ImagePart, KeepOrder};
+use crate::inventory::Inventory;
+use crate::members::{KeepReply, Members};
+use ledger::Ledger;
+
+/// The file of the orders, in the cache's folder.
+const FILE: &str = "kept";
+
+/// How often a node looks for new images and for changes of the members.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+/// How often orders are confirmed while the members stay the same.
+const CONFIRM_EVERY: Duration = Duration::from_secs(60);
+
+/// Nodes that may refuse an order before it is left for the next round.
+const REFUSALS_MAX: usize = 16;
+
+/// Pulls that are begun for one blob, a second apart: the node that has imported it may not offer it yet.
+const FETCH_ATTEMPTS: usize = 10;
+
+/// Why an image is not kept as ordered.
+#[derive(Debug, thiserror::Error)]
+pub enum KeepError {
+    /// The image is not whole on this node. Nothing is kept.
+    #[error("{0} cannot be kept: it has to fit into this node's cache, and `registries` has to name its registry")]
+    NotHere(ImageName),
+    /// Some nodes keep it, and go on looking for more.
+    #[error(
+        "{name} is kept on {kept} of {copies} nodes. More nodes are needed that have room for it: kept images take at most half \
+         of cache.max_size, and none of cache.min_free"
+    )]
+    TooFewNodes {
+        /// The image.
+        name: ImageName,
+        /// The number of nodes that keep it.
+        kept: usize,
+        /// The number that was ordered.
+        copies: u8,
+    },
+    /// A later order is in force.
+    #[error("a later order for {0} is in force; if nobody gave one, compare the clocks of the nodes")]
+    Superseded(ImageName),
+}
+
+/// Gives and obeys orders to keep images.
+pub(crate) struct Keeper {
+    repositories: Repositories,
+    file: PathBuf,
+    inventory: Arc<Inventory>,
+    members: Members,
+    store: Arc<Store>,
+    flights: Arc<Flights>,
+    /// The lock is held while an order is carried out, so two orders never count on the same room.
+    ledger: tokio::sync::Mutex<Ledger>,
+    problem: Mutex<Option<String>>,
+}
+
+impl Keeper {
+    pub(crate) fn new(
+        config: &Config,
+        inventory: Arc<Inventory>,
+        members: Members,
+        store: Arc<Store>,
+        flights: Arc<Flights>,
+    ) -> Self {
+        let file = config.cache.dir.join(FILE);
+        let repositories = config.repositories.clone();
+        let mut ledger = Ledger::read(&file);
+        ledger.follow_rules(|name| repositories.policy(name.repository()).keep);
+        store.pin(ledger.blobs().into_keys().collect());
+        inventory.set_kept(ledger.images());
+        Self {
+            repositories,
+            file,
+            inventory,
+            members,
+            store,
+            flights,
+            ledger: ledger.into(),
+            problem: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn problem(&self) -> Option<String> {
+        lock(&self.problem).clone()
+    }
+
+    pub(crate) async fn keep(&self, name: &ImageName, copies: u8) -> Result<(), KeepError> {
+        let image = self.inventory.images(|known| known == name).await.into_iter().next();
+        let image = image.ok_or_else(|| KeepError::NotHere(name.clone()))?;
+        self.place(&KeepOrder { image: Image { named_at: SystemTime::now(), ..image }, copies, is_by_rule: false })
+            .await
+    }
+
+    /// Tells all members. A keeper that misses it learns of it when it next has its order confirmed.
+    pub(crate) async fn release(&self, name: &ImageName) {
+        let image = Image { name: name.clone(), named_at: SystemTime::now(), parts: Vec::new() };
+        let order = KeepOrder { image, copies: 0, is_by_rule: false };
+        tokio::join!(
+            self.obey(order.clone()),
+            self.members.ask_all(times::STALE, |member| self.members.keep(member, &order))
+        );
+    }
+
+    pub(crate) async fn run(&self) {
+        let mut offered = BTreeSet::new();
+        let mut unplaced: Vec<KeepOrder> = Vec::new();
+        let mut confirmed = (Instant::now(), None);
+        loop {
+            sleep(LOOK_EVERY).await;
+            let mut orders = self.new_orders(&mut offered).await;
+            let roster = self.members.roster();
+            let is_round = roster != confirmed.1 || confirmed.0.elapsed() >= CONFIRM_EVERY;
+            if is_round {
+                confirmed = (Instant::now(), roster);
+                orders.extend(unplaced.drain(..).filter(|order| offered.contains(&identity(&order.image))));
+            }
+            let mut problem = None;
+            for order in orders {
+                if let Err(error @ KeepError::TooFewNodes { .. }) = self.place(&order).await {
+                    problem = Some(error);
+                    unplaced.push(order);
+                }
+            }
+            if is_round {
+                problem = self.confirm().await.or(problem);
+            }
+            if is_round || problem.is_some() {
+                *lock(&self.problem) = problem.map(|error| error.to_string());
+            }
+        }
+    }
+
+    /// Orders for the images of this node that a rule wants kept, and that are not among `offered` yet.
+    async fn new_orders(&self, offered: &mut BTreeSet<(ImageName, Option<Digest>)>) -> Vec<KeepOrder> {
+        let images = self.inventory.distinct_images(|name| self.copies_by_rule(name) > 0).await;
+        let before = std::mem::replace(offered, images.iter().map(identity).collect());
+        let new = images.into_iter().filter(|image| !before.contains(&identity(image)));
+        new.map(|image| KeepOrder { copies: self.copies_by_rule(&image.name), image, is_by_rule: true }).collect()
+    }
+
+    /// Places the orders that this node holds again; returns one that lacks nodes.
+    async fn confirm(&self) -> Option<KeepError> {
+        let orders: Vec<KeepOrder> = self.ledger.lock().await.active().cloned().collect();
+        let mut problem = None;
+        for order in orders {
+            if let Err(error @ KeepError::TooFewNodes { .. }) = self.place(&order).await {
+                problem = Some(error);
+            }
+        }
+        problem
+    }
+
+    /// Has the first nodes in rank keep an image, and the next ones in the place of those that fail.
+    async fn place(&self, order: &KeepOrder) -> Result<(), KeepError> {
+        let name = order.image.name.clone();
+        let copies = usize::from(order.copies);
+        let mut candidates = self.candidates(&name).into_iter().take(copies + REFUSALS_MAX);
+        let mut keepers = Vec::new();
+        while keepers.len() < copies {
+            let asked: Vec<_> = candidates.by_ref().take(copies - keepers.len()).collect();
+            if asked.is_empty() {
+                return Err(KeepError::TooFewNodes { name, kept: keepers.len(), copies: order.copies });
+            }
+            let replies = join_all(asked.iter().map(|node| self.give(*node, order))).await;
+            if replies.contains(&KeepReply::Superseded) {
+                self.drop_order(order).await;
+                return Err(KeepError::Superseded(name));
+            }
+            keepers.extend(asked.into_iter().zip(replies).filter(|(_, reply)| *reply == KeepReply::Done));
+        }
+        if keepers.iter().all(|(node, _)| node.is_some()) {
+            self.drop_order(order).await;
+        }
+        Ok(())
+    }
+
+    /// The nodes in rank; `None` is this node.
+    fn candidates(&self, name: &ImageName) -> Vec<Option<Member>> {
+        let Some(roster) = self.members.roster() else { return vec![None] };
+        let ranked = placement::rank(name.repository(), roster.members.values().copied().chain([roster.me]));
+        ranked.into_iter().map(|member| (member != roster.me).then_some(member)).collect()
+    }
+
+    async fn give(&self, node: Option<Member>, order: &KeepOrder) -> KeepReply {
+        match node {
+            Some(member) => self.members.keep(member, order).await.unwrap_or(KeepReply::Failed),
+            None => self.obey(order.clone()).await,
+        }
+    }
+
+    /// Gets the blobs of an order and records it. The orders that it replaces stay in force until then.
+    pub(crate) async fn obey(&self, order: KeepOrder) -> KeepReply {
+        // Otherwise nodes would hand each other the orders of a rule that the operator has removed.
+        if order.is_by_rule && order.copies != self.copies_by_rule(&order.image.name) {
+            return KeepReply::Failed;
+        }
+        let mut ledger = self.ledger.lock().await;
+        let mut next = ledger.clone();
+        let reply = next.insert(order.clone());
+        if reply != KeepReply::Done {
+            return reply;
+        }
+        let blobs = next.blobs();
+        let bytes = blobs.values().fold(0, |sum: u64, length| sum.saturating_add(*length));
+        if order.copies > 0 && !self.store.may_pin(bytes) {
+            return KeepReply::Failed;
+        }
+        self.store.pin(blobs.into_keys().chain(ledger.blobs().into_keys()).collect());
+        for part in &order.image.parts {
+            if !self.fetch(*part).await {
+                tracing::warn!(image = %order.image.name, blob = %part.digest, "an image is not kept here: a blob did not come");
+                self.store.pin(ledger.blobs().into_keys().collect());
+                return KeepReply::Failed;
+            }
+        }
+        self.commit(&mut ledger, next).await;
+        KeepReply::Done
+    }
+
+    async fn fetch(&self, part: ImagePart) -> bool {
+        for _ in 0..FETCH_ATTEMPTS {
+            if self.flights.fetch_from_peers(part.task(), part.length).await == Ok(true) {
+                // The runtimes of all nodes may delete an image at the same moment.
+                return self.store.copy_borrowed(&part.task()).await.is_ok();
+            }
+            sleep(times::PAUSE).await;
+        }
+        false
+    }
+
+    async fn drop_order(&self, order: &KeepOrder) {
+        let mut ledger = self.ledger.lock().await;
+        let mut next = ledger.clone();
+        next.remove(order);
+        self.commit(&mut ledger, next).await;
+    }
+
+    async fn commit(&self, ledger: &mut Ledger, next: Ledger) {
+        self.store.pin(next.blobs().into_keys().collect());
+        if next == *ledger {
+            return;
+        }
+        self.inventory.set_kept(next.images());
+        *ledger = next;
+        if let Err(error) = ledger.write(&self.file).await {
+            tracing::warn!(file = %self.file.display(), %error, "the list of kept images will not survive a restart");
+        }
+    }
+
+    fn copies_by_rule(&self, name: &ImageName) -> u8 {
+        self.repositories.policy(name.repository()).keep
+    }
+}
+
+fn identity(image: &Image) -> (ImageName, Option<Digest>) {
+    (image.name.clone(), image.root().map(|root| root.digest))
+}

@@ -1,0 +1,179 @@
+//! The orders that one node holds, and which of two orders counts.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use darter_tracker::TaskId;
+use tokio::io::AsyncWriteExt as _;
+
+use crate::image::{Image, ImageName, KeepOrder, PARTS_MAX};
+use crate::members::KeepReply;
+
+/// Images of one repository that a rule keeps: the latest one, and four to roll back to.
+const BY_RULE_MAX: usize = 5;
+
+/// Orders that a node holds. At the limit the oldest release is forgotten; without one, a new order is refused.
+const ORDERS_MAX: usize = 1024;
+
+/// One order for each name. A release stays as an order, since a node that missed it will offer the image again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Ledger(BTreeMap<ImageName, KeepOrder>);
+
+impl Ledger {
+    /// A missing or damaged file is an empty ledger; the other keepers fill it again.
+    pub(super) fn read(file: &Path) -> Self {
+        let orders: Option<Vec<KeepOrder>> =
+            std::fs::read(file).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        Self(orders.into_iter().flatten().map(|order| (order.image.name.clone(), order)).collect())
+    }
+
+    pub(super) async fn write(&self, file: &Path) -> io::Result<()> {
+        let bytes = postcard::to_stdvec(&self.0.values().collect::<Vec<_>>()).map_err(io::Error::other)?;
+        let path = file.with_extension("new");
+        let mut new = tokio::fs::File::create(&path).await?;
+        new.write_all(&bytes).await?;
+        new.flush().await?;
+        new.sync_all().await?;
+        tokio::fs::rename(path, file).await
+    }
+
+    /// Brings the orders of rules in line with the number of `copies` that the rules want now.
+    pub(super) fn follow_rules(&mut self, copies: impl Fn(&ImageName) -> u8) {
+        self.0.retain(|name, order| !order.is_by_rule || copies(name) > 0);
+        for order in self.0.values_mut().filter(|order| order.is_by_rule) {
+            order.copies = copies(&order.image.name);
+        }
+    }
+
+    /// Takes an order in. After any reply but `Done` the ledger is to be thrown away.
+    pub(super) fn insert(&mut self, order: KeepOrder) -> KeepReply {
+        let name = order.image.name.clone();
+        let order = match self.0.remove(&name) {
+            Some(held) => merge(held, order),
+            None => Some(order),
+        };
+        let Some(order) = order else { return KeepReply::Superseded };
+        self.0.insert(name.clone(), order);
+        let is_sibling = |order: &KeepOrder| order.is_by_rule && order.image.name.repository() == name.repository();
+        if self.0.values().filter(|order| is_sibling(order)).count() > BY_RULE_MAX {
+            self.remove_oldest(is_sibling);
+        }
+        if self.0.len() > ORDERS_MAX {
+            self.remove_oldest(|order| order.copies == 0);
+        }
+        match self.0.get(&name) {
+            None => KeepReply::Superseded,
+            Some(order) if self.0.len() > ORDERS_MAX || order.image.parts.len() > PARTS_MAX => KeepReply::Failed,
+            Some(_) => KeepReply::Done,
+        }
+    }
+
+    /// Removes an order, unless another one has taken its place.
+    pub(super) fn remove(&mut self, order: &KeepOrder) {
+        if self.0.get(&order.image.name) == Some(order) {
+            self.0.remove(&order.image.name);
+        }
+    }
+
+    /// The orders that are no releases.
+    pub(super) fn active(&self) -> impl Iterator<Item = &KeepOrder> {
+        self.0.values().filter(|order| order.copies > 0)
+    }
+
+    pub(super) fn images(&self) -> Vec<Image> {
+        self.active().map(|order| order.image.clone()).collect()
+    }
+
+    /// All blobs that are kept, with their lengths.
+    pub(super) fn blobs(&self) -> BTreeMap<TaskId, u64> {
+        self.active().flat_map(|order| &order.image.parts).map(|part| (part.task(), part.length)).collect()
+    }
+
+    fn remove_oldest(&mut self, among: impl Fn(&KeepOrder) -> bool) {
+        let oldest = self.0.values().filter(|order| among(order)).min_by_key(|order| order.image.named_at);
+        if let Some(name) = oldest.map(|order| order.image.name.clone()) {
+            self.0.remove(&name);
+        }
+    }
+}
+
+/// The order that holds after `new` has met `held`; `None` if `held` makes `new` void.
+fn merge(mut held: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
+    let is_same_image = held.image.root() == new.image.root();
+    if is_same_image && held.is_by_rule != new.is_by_rule {
+        // A command outranks a rule.
+        return held.is_by_rule.then_some(new);
+    }
+    if !is_same_image || held.copies != new.copies {
+        return (new.image.named_at >= held.image.named_at).then_some(new);
+    }
+    held.image.named_at = held.image.named_at.max(new.image.named_at);
+    // Nodes with other processors bring other platforms of one index.
+    let more: Vec<_> = new.image.parts.into_iter().filter(|part| !held.image.parts.contains(part)).collect();
+    held.image.parts.extend(more);
+    Some(held)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use darter_tracker::Digest;
+
+    use super::KeepReply::{Done, Superseded};
+    use super::*;
+    use crate::image::ImagePart;
+
+    fn by_rule(name: &str, second: u64, parts: &[u8]) -> KeepOrder {
+        let parts =
+            parts.iter().map(|byte| ImagePart { digest: Digest::Sha256([*byte; 32]), length: 1, manifest: None });
+        let named_at = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+        KeepOrder {
+            image: Image { name: name.parse().unwrap(), named_at, parts: parts.collect() },
+            copies: 2,
+            is_by_rule: true,
+        }
+    }
+
+    fn blobs(ledger: &Ledger) -> Vec<u8> {
+        ledger.blobs().keys().map(|task| task.digest().as_bytes()[0]).collect()
+    }
+
+    #[test]
+    fn the_later_order_for_a_name_counts() {
+        let by_command =
+            |second, copies, parts| KeepOrder { copies, is_by_rule: false, ..by_rule("r/a:1", second, parts) };
+        let mut ledger = Ledger::default();
+        for (what, order, reply, kept) in [
+            ("the first order", by_rule("r/a:1", 5, &[1, 2]), Done, &[1, 2][..]),
+            ("another platform", by_rule("r/a:1", 3, &[1, 3]), Done, &[1, 2, 3]),
+            ("an older image", by_rule("r/a:1", 4, &[4]), Superseded, &[1, 2, 3]),
+            ("the tag moves", by_rule("r/a:1", 6, &[5]), Done, &[5]),
+            ("a command", by_command(7, 3, &[5]), Done, &[5]),
+            ("the rule again", by_rule("r/a:1", 8, &[5]), Superseded, &[5]),
+            ("a release", by_command(9, 0, &[]), Done, &[]),
+            ("a node that missed the release", by_command(7, 3, &[5]), Superseded, &[]),
+        ] {
+            let mut next = ledger.clone();
+            assert_eq!(next.insert(order), reply, "{what}");
+            if reply == Done {
+                ledger = next;
+            }
+            assert_eq!(blobs(&ledger), kept, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_rule_keeps_the_latest_images_of_each_repository_while_it_exists() {
+        let mut ledger = Ledger::default();
+        ledger.insert(by_rule("r/other:1", 0, &[0]));
+        for number in 1..=7 {
+            assert_eq!(ledger.insert(by_rule(&format!("r/a:{number}"), number.into(), &[number])), Done);
+        }
+        assert_eq!(ledger.clone().insert(by_rule("r/a:1", 1, &[1])), Superseded);
+        assert_eq!(blobs(&ledger), [0, 3, 4, 5, 6, 7]);
+        ledger.follow_rules(|name| if name.repository() == "r/other" { 4 } else { 0 });
+        assert_eq!(ledger.active().map(|order| order.copies).collect::<Vec<_>>(), [4]);
+    }
+}

@@ -1,0 +1,132 @@
+//! The requests about images that members send each other, each on a stream of its own (`docs/wire.md`).
+//!
+//! A member of a release without them ends the stream, which counts as no answer.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use darter_exchange::gossip::{Member, Roster};
+use darter_swarm::times;
+use darter_swarm::wire::Open;
+use darter_transport::{NetError, Peer, Stream, Transport};
+use futures_util::stream::{self, StreamExt as _};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::image::{Image, ImageName, ImageSummary, KeepOrder};
+
+/// Members that are asked at a time.
+const MEMBERS_AT_ONCE: usize = 64;
+
+/// Images of one member that are read; the rest of its list is left out.
+const LISTED_MAX: usize = 16384;
+
+/// The frame after [`Open::Images`]. Variants are only ever added at the end.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ImageRequest {
+    /// The receiver's own image with this tag or part; the answer is an `Option<Image>`.
+    Has(ImageName),
+    /// The same for the whole cluster, of the name's home.
+    Find(ImageName),
+    /// The receiver's images; the answer is a `Some(ImageSummary)` for each, then `None`.
+    List,
+    /// The answer is `None` once a second, then `Some(KeepReply)`.
+    Keep(KeepOrder),
+}
+
+/// A member's answer to a [`KeepOrder`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum KeepReply {
+    /// The member has carried it out.
+    Done,
+    /// The member knows of a later order, so this one is void.
+    Superseded,
+    /// The member has no room, or did not get the blobs.
+    Failed,
+}
+
+/// The way to the other members. An agent without a secret has none.
+#[derive(Clone)]
+pub(crate) struct Members(Option<(Transport, watch::Receiver<Arc<Roster>>)>);
+
+impl Members {
+    pub(crate) fn new(peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>) -> Self {
+        Self(peers)
+    }
+
+    pub(crate) fn roster(&self) -> Option<Arc<Roster>> {
+        self.0.as_ref().map(|(_, roster)| roster.borrow().clone())
+    }
+
+    pub(crate) fn others(&self) -> Vec<Member> {
+        self.roster().map(|roster| roster.members.values().copied().collect()).unwrap_or_default()
+    }
+
+    /// Asks all other members, and returns the answers that come within `patience`.
+    pub(crate) async fn ask_all<T, F>(&self, patience: Duration, ask: impl Fn(Member) -> F) -> Vec<T>
+    where
+        F: Future<Output = Option<T>>,
+    {
+        let questions: Vec<F> = self.others().into_iter().map(ask).collect();
+        let answers = stream::iter(questions).buffer_unordered(MEMBERS_AT_ONCE).take_until(sleep(patience));
+        answers.collect::<Vec<_>>().await.into_iter().flatten().collect()
+    }
+
+    /// Sends `Has` or `Find`. `Some(None)` is the answer that there is no such image.
+    pub(crate) async fn image(&self, member: Member, request: ImageRequest) -> Option<Option<Image>> {
+        self.send(member, request).await?.receive().await.ok()?
+    }
+
+    pub(crate) async fn list(&self, member: Member) -> Option<Vec<ImageSummary>> {
+        let mut stream = self.send(member, ImageRequest::List).await?;
+        let mut images = Vec::new();
+        while images.len() < LISTED_MAX
+            && let Some(image) = stream.receive().await.ok()??
+        {
+            images.push(image);
+        }
+        Some(images)
+    }
+
+    pub(crate) async fn keep(&self, member: Member, order: &KeepOrder) -> Option<KeepReply> {
+        let mut stream = self.send(member, ImageRequest::Keep(order.clone())).await?;
+        loop {
+            if let Some(reply) = timeout(times::STALE, stream.receive()).await.ok()?.ok()?? {
+                return Some(reply);
+            }
+        }
+    }
+
+    async fn send(&self, member: Member, request: ImageRequest) -> Option<Stream> {
+        let (transport, _) = self.0.as_ref()?;
+        let open = transport.open(Peer { id: member.id, addr: member.peer });
+        let mut stream = timeout(times::GONE, open).await.ok()?.ok()?;
+        stream.send(&Open::Images).await.ok()?;
+        stream.send_last(&request).await.ok()?;
+        Some(stream)
+    }
+}
+
+/// Answers [`ImageRequest::List`].
+pub(crate) async fn send_list(mut stream: Stream, images: Vec<ImageSummary>) -> Result<(), NetError> {
+    for image in images {
+        stream.send(&Some(image)).await?;
+    }
+    stream.send_last(&None::<ImageSummary>).await
+}
+
+/// Answers [`ImageRequest::Keep`]. The work goes on if the sender dies, since this node may be the next to replace it.
+pub(crate) async fn send_when_done(mut stream: Stream, work: impl Future<Output = KeepReply>) -> Result<(), NetError> {
+    let mut work = pin!(work);
+    loop {
+        if let Ok(reply) = timeout(times::PAUSE, &mut work).await {
+            return stream.send_last(&Some(reply)).await;
+        }
+        if let Err(error) = stream.send(&None::<KeepReply>).await {
+            work.await;
+            return Err(error);
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Finds an image in the cluster.
+//!
+//! Nodes announce no names, so nothing has to be withdrawn when an image goes. Each name has a home, which asks all members when
+//! somebody wants the image and gives that answer to everybody who asks at about the same time.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use darter_common::lock::lock;
+use darter_exchange::gossip::Member;
+use darter_swarm::{rendezvous, times};
+use darter_tracker::{Digest, TaskId};
+use lru::LruCache;
+use serde::Serialize;
+use tokio::time::{Instant, timeout};
+
+use crate::image::{Image, ImageName, ImagePart, ImageSummary};
+use crate::inventory::Inventory;
+use crate::members::{ImageRequest, Members};
+
+/// How long a home waits for the members.
+const SURVEY_PATIENCE: Duration = Duration::from_secs(3);
+
+/// How long a home repeats the result of a survey.
+const SURVEY_LIFETIME: Duration = Duration::from_secs(2);
+
+/// How long the parts of a found image are served without another question.
+const FOUND_LIFETIME: Duration = Duration::from_secs(60);
+
+/// Surveys and found images that are remembered; the oldest one is searched for again.
+const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
+
+/// The last survey for a name: when it ended, and its result. The lock is held while the members are asked.
+type Survey = tokio::sync::Mutex<Option<(Instant, Option<Image>)>>;
+
+/// The images of the cluster.
+#[derive(Debug, Serialize)]
+pub struct Listing {
+    /// By name. A tag that means different images on different nodes has an entry for each.
+    pub images: Vec<ListedImage>,
+    /// Members that did not answer, or run a release that knows no images.
+    pub silent: Vec<SocketAddr>,
+}
+
+/// One image of the cluster.
+#[derive(Debug, Serialize)]
+pub struct ListedImage {
+    name: ImageName,
+    digest: String,
+    bytes: u64,
+    /// The number of nodes that have it.
+    nodes: usize,
+    /// The number of those that keep it.
+    kept: usize,
+}
+
+/// Finds images.
+pub(crate) struct Search {
+    inventory: Arc<Inventory>,
+    members: Members,
+    surveys: Mutex<LruCache<ImageName, Arc<Survey>>>,
+    found: Mutex<LruCache<ImageName, (Instant, Image)>>,
+}
+
+impl Search {
+    pub(crate) fn new(inventory: Arc<Inventory>, members: Members) -> Self {
+        let surveys = Mutex::new(LruCache::new(REMEMBERED_MAX));
+        Self { inventory, members, surveys, found: Mutex::new(LruCache::new(REMEMBERED_MAX)) }
+    }
+
+    /// The latest image with this tag or part. This node makes the survey itself if the home does not answer.
+    pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
+        let image = match self.ask_home(name).await {
+            Some(answer) => answer.filter(|image| image.part(name).is_some())?,
+            None => self.survey(name).await?,
+        };
+        self.inventory.note_found(&image);
+        lock(&self.found).put(name.clone(), (Instant::now(), image.clone()));
+        Some(image)
+    }
+
+    pub(crate) fn found_lately(&self, name: &ImageName) -> Option<ImagePart> {
+        name.digest()?;
+        let found = lock(&self.found);
+        found.iter().filter(|(_, (at, _))| at.elapsed() < FOUND_LIFETIME).find_map(|(_, (_, image))| image.part(name))
+    }
+
+    /// Asks all members, unless they have just been asked.
+    pub(crate) async fn survey(&self, name: &ImageName) -> Option<Image> {
+        let survey = lock(&self.surveys).get_or_insert(name.clone(), Arc::default).clone();
+        let mut survey = survey.lock().await;
+        if let Some((_, image)) = survey.as_ref().filter(|(ended, _)| ended.elapsed() < SURVEY_LIFETIME) {
+            return image.clone();
+        }
+        let ask = |member| self.members.image(member, ImageRequest::Has(name.clone()));
+        let (own, others) = tokio::join!(self.inventory.find(name), self.members.ask_all(SURVEY_PATIENCE, ask));
+        let images = others.into_iter().flatten().chain(own).filter(|image| image.part(name).is_some());
+        let latest = images.max_by_key(|image| image.named_at);
+        *survey = Some((Instant::now(), latest.clone()));
+        latest
+    }
+
+    pub(crate) async fn list(&self) -> Listing {
+        let ask = |member: Member| async move { Some((member.peer, self.members.list(member).await?)) };
+        let (own, others) = tokio::join!(self.inventory.list(), self.members.ask_all(times::STALE, ask));
+        let others: BTreeMap<_, _> = others.into_iter().collect();
+        let addresses = self.members.others().into_iter().map(|member| member.peer);
+        let silent = addresses.filter(|address| !others.contains_key(address)).collect();
+        let mut images = BTreeMap::new();
+        for ImageSummary { name, digest, bytes, is_kept } in own.into_iter().chain(others.into_values().flatten()) {
+            let entry = images.entry((name.clone(), digest));
+            let listed =
+                entry.or_insert_with(|| ListedImage { name, digest: digest.to_string(), bytes, nodes: 0, kept: 0 });
+            listed.nodes += 1;
+            listed.kept += usize::from(is_kept);
+        }
+        Listing { images: images.into_values().collect(), silent }
+    }
+
+    /// `None` if the home does not answer, or is this node.
+    async fn ask_home(&self, name: &ImageName) -> Option<Option<Image>> {
+        let roster = self.members.roster()?;
+        let key = TaskId::blob(Digest::Sha256(blake3::hash(name.to_string().as_bytes()).into()));
+        let all = roster.members.values().chain([&roster.me]).map(|member| (member.id, member.role));
+        let home = *roster.members.get(rendezvous::order(&key, all).first()?)?;
+        timeout(SURVEY_PATIENCE + times::PAUSE, self.members.image(home, ImageRequest::Find(name.clone())))
+            .await
+            .ok()?
+    }
+}

@@ -1,0 +1,170 @@
+//! Images of shared repositories: where the registry does not give one, a node that has it does.
+//!
+//! The registry is asked first, so a tag that it knows means what it says. A blob is served only if an image of the same repository
+//! has it. So a shared repository opens nothing of any other (S39).
+//!
+//! Not here: which node has which image (crate `images`), and images of other repositories during an outage (`outage`).
+
+use bytes::Bytes;
+use darter_common::readable::chain;
+use darter_config::HostPort;
+use darter_images::manifest::{self, MANIFEST_TYPES};
+use darter_images::{ImageName, ImagePart, Images};
+use darter_upstream::content_length;
+use http::header::{ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT, WWW_AUTHENTICATE};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+
+use super::Proxy;
+use super::authorize::{API_VERSION, DIGEST, described};
+use super::blob::{Delivery, parts, wanted};
+use super::body::{self, AnswerBody};
+use super::challenge::is_down;
+use super::outage::Remembered;
+use super::pass::known_type;
+use super::respond::Refusal;
+use super::route::{self, Route};
+use super::tags::is_anew;
+
+/// The clients whose pulls begin with a HEAD, and whose pushes can be told from that.
+const RUNTIMES: [&str; 3] = ["containerd/", "docker/", "buildkit/"];
+
+type Answer = Result<Response<AnswerBody>, Refusal>;
+
+/// A GET or HEAD of a manifest or a blob.
+pub(super) struct PartRequest {
+    name: ImageName,
+    is_manifest: bool,
+    is_head: bool,
+    headers: HeaderMap,
+}
+
+impl PartRequest {
+    /// `registry` is the one that the client means, also where another is asked in its place.
+    pub(super) fn of<B>(request: &Request<B>, registry: &str) -> Option<Self> {
+        let is_head = request.method() == Method::HEAD;
+        let is_manifest = match route::route(request.uri().path()) {
+            _ if !is_head && request.method() != Method::GET => return None,
+            Route::Manifest { .. } => true,
+            Route::Blob { .. } => false,
+            Route::MalformedDigest | Route::Other => return None,
+        };
+        let name = ImageName::of_path(registry, request.uri().path())?;
+        Some(Self { name, is_manifest, is_head, headers: request.headers().clone() })
+    }
+
+    /// A client that pushes asks with HEAD what it may leave out, and must get the registry's own answer. A runtime that pushes
+    /// accepts the one type that it has; one that pulls accepts several.
+    fn is_pull(&self) -> bool {
+        let texts = |name| self.headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
+        let is_runtime = texts(USER_AGENT).any(|agent| RUNTIMES.iter().any(|name| agent.starts_with(name)));
+        let accepted = MANIFEST_TYPES.iter().filter(|(name, _)| texts(ACCEPT).any(|accept| accept.contains(name)));
+        !self.is_head || self.is_manifest && is_runtime && accepted.count() > 1
+    }
+
+    /// Whether the registry has had its say and does not give the part. Many answer 401 or 403 for a repository that they lack.
+    fn is_unmet_by(&self, came: &Answer) -> bool {
+        let Ok(answer) = came else { return is_down(came) };
+        let challenge =
+            answer.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        match answer.status() {
+            StatusCode::NOT_FOUND | StatusCode::FORBIDDEN => true,
+            StatusCode::UNAUTHORIZED => {
+                self.headers.contains_key(AUTHORIZATION) && !challenge.contains("invalid_token")
+            }
+            _ => is_down(came) || answer.extensions().get::<Remembered>().is_some(),
+        }
+    }
+}
+
+impl Proxy {
+    /// The answer of the registry, or the part from a node where the repository is shared.
+    pub(super) async fn or_shared(
+        &self,
+        request: Option<PartRequest>,
+        from_registry: impl Future<Output = Answer>,
+    ) -> Answer {
+        let Some((images, request)) = self.images.as_ref().zip(request) else { return from_registry.await };
+        let is_shared = images.repositories().policy(request.name.repository()).shared
+            && request.is_pull()
+            && !is_anew(&request.headers);
+        // A registry that is gone may take seconds to fail, for each layer.
+        let found_lately = images.found_lately(&request.name).filter(|_| is_shared);
+        if let Some(part) = found_lately
+            && let Some(answer) = self.deliver_part(images, &request, part).await?
+        {
+            return Ok(answer);
+        }
+        let came = from_registry.await;
+        if let Some(manifest) =
+            came.as_ref().ok().filter(|_| request.is_manifest).and_then(|it| manifest_in(&request.name, it))
+        {
+            images.note_pulled(request.name.clone(), manifest);
+        }
+        if is_shared
+            && found_lately.is_none()
+            && request.is_unmet_by(&came)
+            && let Some(part) = images.find(&request.name).await
+            && let Some(answer) = self.deliver_part(images, &request, part).await?
+        {
+            return Ok(answer);
+        }
+        came
+    }
+
+    /// Answers `/v2/` for a registry that is gone and has shared repositories: docker and podman ask for nothing else before that.
+    pub(super) fn or_shared_root(&self, registry: &str, came: Answer) -> Answer {
+        let shared = self.images.as_ref().zip(registry.parse::<HostPort>().ok());
+        if !is_down(&came) || !shared.is_some_and(|(images, registry)| images.repositories().shares_any(&registry)) {
+            return came;
+        }
+        let mut answer = Response::new(body::full("{}"));
+        answer.headers_mut().insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
+        Ok(answer)
+    }
+
+    /// `None` if no node gives the part.
+    async fn deliver_part(
+        &self,
+        images: &Images,
+        request: &PartRequest,
+        part: ImagePart,
+    ) -> Result<Option<Response<AnswerBody>>, Refusal> {
+        let mut headers = described(&part.digest);
+        if request.is_manifest {
+            let Some(kind) = part.manifest else { return Ok(None) };
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static(manifest::media_type(kind)));
+            headers.remove(CACHE_CONTROL);
+        }
+        if request.is_head {
+            headers.insert(CONTENT_LENGTH, part.length.into());
+            let mut answer = Response::new(body::full(Bytes::new()));
+            *answer.headers_mut() = headers;
+            return Ok(Some(answer));
+        }
+        let mut ranges = parts(&wanted(&request.headers), part.length)?;
+        if ranges.len() > 1 {
+            return Err(Refusal::Ranges);
+        }
+        let delivery = Delivery { task: part.task(), length: part.length, headers, part: ranges.pop() };
+        match images.open(part, delivery.part.clone().unwrap_or(0..part.length)).await {
+            Ok(bytes) => Ok(Some(self.delivered(delivery, None, bytes))),
+            Err(error) => {
+                tracing::warn!(part = %request.name, error = chain(&error), "a node has the image, but a part of it did not come");
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// The manifest that a registry has given for a name.
+fn manifest_in(name: &ImageName, answer: &Response<AnswerBody>) -> Option<ImagePart> {
+    if answer.status() != StatusCode::OK || answer.extensions().get::<Remembered>().is_some() {
+        return None;
+    }
+    let headers = answer.headers();
+    Some(ImagePart {
+        digest: name.digest().or_else(|| headers.get(DIGEST)?.to_str().ok()?.parse().ok())?,
+        length: content_length(headers).ok()??,
+        manifest: Some(manifest::named(known_type(headers)?)?),
+    })
+}

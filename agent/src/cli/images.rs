@@ -1,0 +1,61 @@
+//! `darter images`: lists the images that the nodes of the cluster have, and releases kept ones.
+
+use std::process::ExitCode;
+
+use anyhow::{Context as _, ensure};
+use darter_common::readable::{Size, named, plain, plain_json};
+use http::Method;
+use serde_json::Value;
+
+use super::status::{ListArgs, name, short, table};
+use super::{complain, preheat, print};
+
+/// Arguments of `darter images`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ImagesArgs {
+    /// Stop keeping this image. It stays in the caches until they need the room.
+    #[arg(long, value_name = "IMAGE", conflicts_with = "json")]
+    pub release: Option<String>,
+    /// Which agent, and in which form.
+    #[command(flatten)]
+    pub list: ListArgs,
+}
+
+/// Prints the images, or releases one.
+///
+/// # Errors
+/// If the agent cannot be asked, or no node keeps the image that is to be released.
+pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
+    let agent = &args.list.agent;
+    let listing = agent.get("/api/v1/images").await?;
+    let mut images = listing["images"].as_array().into_iter().flatten();
+    let silent: Vec<_> =
+        listing["silent"].as_array().into_iter().flatten().filter_map(Value::as_str).map(plain).collect();
+    if let Some(image) = &args.release {
+        let name =
+            preheat::image_name(image).with_context(|| format!("'{image}' is not the name of an image"))?.to_string();
+        let is_kept = images.any(|image| image["name"] == name && image["kept"] != 0);
+        ensure!(is_kept || !silent.is_empty(), "no node keeps {name}; `darter images` lists the kept images");
+        let (status, _) = agent.call(Method::DELETE, &format!("/api/v1/kept/{name}"), &Value::Null).await?;
+        ensure!(status.is_success(), "the agent did not release {name}: {status}");
+        return Ok(print(&format!("{name} is no longer kept")));
+    }
+    if args.list.json {
+        return Ok(print(&plain_json(&listing)));
+    }
+    if !silent.is_empty() {
+        complain(&format!("these members did not answer, or run an earlier release: {}", named(silent)));
+    }
+    let row = |image: &Value| {
+        let number = |key: &str| image[key].as_u64().unwrap_or(0);
+        let digest = plain(short(image["digest"].as_str().unwrap_or_default())).into_owned();
+        [
+            name(image),
+            digest,
+            Size(number("bytes")).to_string(),
+            number("nodes").to_string(),
+            number("kept").to_string(),
+        ]
+    };
+    Ok(print(table(["IMAGE", "DIGEST", "SIZE", "NODES", "KEPT ON"], images.map(row)).trim_end()))
+}

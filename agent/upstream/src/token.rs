@@ -1,0 +1,86 @@
+//! The client's side of token authentication, as the distribution specification has it.
+
+use std::collections::BTreeMap;
+
+use http::{HeaderValue, Uri};
+use serde_json::Value;
+
+/// The URL at which a Bearer challenge says that a token is to be had; `None` for any other challenge.
+#[must_use]
+pub fn server(challenge: &str) -> Option<Uri> {
+    let said = parameters(challenge)?;
+    let realm = said.get("realm")?;
+    let between = if realm.contains('?') { '&' } else { '?' };
+    let pairs = ["service", "scope"].into_iter().filter_map(|name| Some((name, said.get(name)?)));
+    let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+    format!("{realm}{between}{query}").parse().ok()
+}
+
+/// The `Authorization` for a token server's answer, which has the token under one of two names or under both.
+#[must_use]
+pub fn bearer(answer: &[u8]) -> Option<HeaderValue> {
+    let answer: Value = serde_json::from_slice(answer).ok()?;
+    let token = ["token", "access_token"]
+        .into_iter()
+        .filter_map(|name| answer[name].as_str())
+        .find(|token| !token.is_empty())?;
+    let mut value = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}
+
+/// The parameters of a Bearer challenge (RFC 9110, 11.2); values may be quoted and hold commas then.
+fn parameters(challenge: &str) -> Option<BTreeMap<String, String>> {
+    let (scheme, mut rest) = challenge.trim().split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("bearer") {
+        return None;
+    }
+    let mut found = BTreeMap::new();
+    while let Some((name, value)) = rest.split_once('=') {
+        let (value, after) = match value.strip_prefix('"') {
+            Some(quoted) => quoted.split_once('"')?,
+            None => value.split_once(',').unwrap_or((value, "")),
+        };
+        found.insert(name.trim_matches([',', ' ']).to_lowercase(), value.to_owned());
+        rest = after;
+    }
+    Some(found)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_read_under_either_name_or_both() {
+        for answer in
+            [r#"{"token": "t"}"#, r#"{"token": "", "access_token": "t"}"#, r#"{"token": "t", "access_token": "t"}"#]
+        {
+            assert_eq!(bearer(answer.as_bytes()).unwrap(), "Bearer t", "{answer}");
+        }
+        assert_eq!(bearer(b"{}"), None);
+    }
+
+    #[test]
+    fn challenges_are_read_as_registries_write_them() {
+        for (challenge, expected) in [
+            (
+                r#"Bearer realm="https://auth.example/token?a=b",service="registry.example",scope="repository:a/b:pull,push""#,
+                Some(vec![
+                    ("realm", "https://auth.example/token?a=b"),
+                    ("scope", "repository:a/b:pull,push"),
+                    ("service", "registry.example"),
+                ]),
+            ),
+            (r#"bearer Realm="https://a/t", service="s""#, Some(vec![("realm", "https://a/t"), ("service", "s")])),
+            ("Bearer error=invalid", Some(vec![("error", "invalid")])),
+            (r#"Basic realm="x""#, None),
+            (r#"Bearer realm="x"#, None),
+            ("", None),
+        ] {
+            let expected = expected.map(|pairs| pairs.into_iter().map(|(a, b)| (a.to_owned(), b.to_owned())).collect());
+            assert_eq!(parameters(challenge), expected, "{challenge}");
+        }
+    }
+}
