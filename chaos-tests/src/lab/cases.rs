@@ -15,12 +15,14 @@ mod fifty;
 mod files;
 mod freeze;
 mod idle;
+mod imported;
 mod installed;
 mod killed;
 mod kubernetes;
 mod leases;
 mod loss;
 mod pulls;
+mod recipes;
 mod restart;
 mod rolling;
 mod runtimes;
@@ -76,10 +78,16 @@ pub(crate) const CASES: &[Case] = &[
     Case { name: "skopeo", tools: &[], run: |world| Box::pin(pulls::skopeo(world)) },
     Case { name: "warm", tools: &[], run: |world| Box::pin(pulls::warm(world)) },
     Case { name: "credentials", tools: &[], run: |world| Box::pin(credentials::credentials(world)) },
+    Case { name: "imported", tools: BOTH, run: |world| Box::pin(imported::imported(world)) },
     Case { name: "sealed", tools: &[], run: |world| Box::pin(sealed::sealed(world)) },
     Case { name: "conformance", tools: &[], run: |world| Box::pin(conformance::secure(world)) },
     Case { name: "conformance-plain", tools: &[], run: |world| Box::pin(conformance::plain(world)) },
     Case { name: "packages", tools: &["python3"], run: |world| Box::pin(files::packages(world)) },
+    Case { name: "recipe-model", tools: recipes::PYTHON, run: |world| Box::pin(recipes::run(world, "model")) },
+    Case { name: "recipe-python", tools: recipes::PYTHON, run: |world| Box::pin(recipes::run(world, "python")) },
+    Case { name: "recipe-s3", tools: recipes::PYTHON, run: |world| Box::pin(recipes::run(world, "s3")) },
+    Case { name: "recipe-dfget", tools: &["nginx"], run: |world| Box::pin(recipes::run(world, "dfget")) },
+    Case { name: "recipe-apt", tools: &["nginx", "apt-get"], run: |world| Box::pin(recipes::run(world, "apt")) },
     Case { name: "peer-killed", tools: &[], run: |world| Box::pin(killed::peer_killed(world)) },
     Case { name: "cut-off-before", tools: &[], run: |world| Box::pin(cut_off::before(world)) },
     Case { name: "cut-off-during", tools: &[], run: |world| Box::pin(cut_off::during(world)) },
@@ -101,12 +109,16 @@ pub(crate) const CASES: &[Case] = &[
 /// What is run only where a filter names it: the pulls of fifty agents and the files of ten, which two cores do not carry within
 /// the bounds; a hundred agents at rest, twenty restarts under real runtimes and gossip that loses a tenth, which take minutes; a
 /// disk that stalls, which takes loop devices; the units, which take a machine on which a second systemd can boot; packages and
-/// image, which take what `cargo xtask package` makes; and what takes the servers of Kubernetes.
+/// image, which take what `cargo xtask package` makes; and what takes the servers of Kubernetes or the toolchain of another language.
 pub(crate) const ON_DEMAND: &[Case] = &[
     Case { name: "many", tools: &[], run: |world| Box::pin(calm::many(world)) },
     Case { name: "one-blob", tools: &[], run: |world| Box::pin(calm::one_blob(world)) },
     Case { name: "dfget", tools: &[], run: |world| Box::pin(files::dfget(world)) },
     Case { name: "unmeasured", tools: &[], run: |world| Box::pin(files::unmeasured(world)) },
+    Case { name: "recipe-npm", tools: &["nginx", "npm"], run: |world| Box::pin(recipes::run(world, "npm")) },
+    Case { name: "recipe-go", tools: &["nginx", "go"], run: |world| Box::pin(recipes::run(world, "go")) },
+    Case { name: "recipe-conda", tools: &["nginx", "micromamba"], run: |world| Box::pin(recipes::run(world, "conda")) },
+    Case { name: "recipe-maven", tools: &["nginx", "mvn"], run: |world| Box::pin(recipes::run(world, "maven")) },
     Case { name: "idle", tools: &[], run: |world| Box::pin(idle::idle(world)) },
     Case { name: "upgrade", tools: BOTH, run: |world| Box::pin(upgrade::upgrade(world)) },
     Case { name: "disk-stalls", tools: disk::TOOLS, run: |world| Box::pin(disk::stalls(world)) },

@@ -94,6 +94,14 @@ impl Containerd {
         self.dir.join("root/io.containerd.content.v1.content/blobs")
     }
 
+    pub(crate) fn socket(&self) -> PathBuf {
+        self.dir.join("sock")
+    }
+
+    pub(crate) async fn import(&self, archive: &Path) -> Result<()> {
+        self.ctr(["images", "import"]).arg(archive).within(PULL_DEADLINE).output().await.map(drop)
+    }
+
     /// Pulls an image as a kubelet does: `PullImage` of the CRI, which is gRPC.
     pub(crate) async fn pull_as_kubernetes(&self, name: &str) -> Result<()> {
         // PullImageRequest{image: ImageSpec{image: name}}, each a field 1 with a length below 128.
@@ -105,7 +113,7 @@ impl Containerd {
         let curl =
             Run::new("curl").args(["--silent", "--show-error", "--http2-prior-knowledge", "--output", "/dev/null"]);
         let curl = curl.args(["--header", "content-type: application/grpc", "--header", "te: trailers"]);
-        let curl = curl.arg("--unix-socket").arg(self.dir.join("sock")).arg("--dump-header").arg(&trailers);
+        let curl = curl.arg("--unix-socket").arg(self.socket()).arg("--dump-header").arg(&trailers);
         let curl = curl.arg("--data-binary").arg(format!("@{}", request.display()));
         curl.arg("http://localhost/runtime.v1.ImageService/PullImage").within(PULL_DEADLINE).output().await?;
         let told = fs::read_to_string(&trailers)?;
@@ -115,7 +123,7 @@ impl Containerd {
 
     /// `ctr` fetches by itself, so it runs inside the host.
     fn ctr<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Run {
-        self.etc.run("ctr").arg("--address").arg(self.dir.join("sock")).args(args)
+        self.etc.run("ctr").arg("--address").arg(self.socket()).args(args)
     }
 }
 

@@ -140,6 +140,14 @@ impl Image {
         self.layout.join("blobs").join(blob.digest.replace(':', "/"))
     }
 
+    /// Writes an archive from which a runtime imports it as `name`.
+    pub(crate) async fn archive(&self, name: &str) -> Result<PathBuf> {
+        let file = self.layout.with_extension("tar");
+        let ends = [format!("oci:{}", self.layout.display()), format!("oci-archive:{}:{name}", file.display())];
+        super::command::Run::new("skopeo").args(["copy", "--preserve-digests"]).args(ends).output().await?;
+        Ok(file)
+    }
+
     /// Checks what a container of it has printed.
     pub(crate) fn check_print(&self, printed: &str) -> Result<()> {
         ensure!(printed == self.prints, "the container printed {printed:?} instead of {:?}", self.prints);

@@ -77,7 +77,11 @@ async fn share(cluster: &Cluster, bytes: usize) -> Result<f64> {
 }
 
 /// All hosts run what `get` says at the same moment, each for a folder of its own. Gives the folders and the seconds.
-async fn all_get(world: &World, cluster: &Cluster, get: impl Fn(&Host, &Path) -> Run) -> Result<(Vec<PathBuf>, f64)> {
+pub(super) async fn all_get(
+    world: &World,
+    cluster: &Cluster,
+    get: impl Fn(&Host, &Path) -> Run,
+) -> Result<(Vec<PathBuf>, f64)> {
     let folders = cluster.hosts().map(|host| world.directory(&format!("{}-files", host.name)));
     let folders = folders.collect::<Result<Vec<PathBuf>>>()?;
     let begin = Instant::now();
@@ -86,7 +90,7 @@ async fn all_get(world: &World, cluster: &Cluster, get: impl Fn(&Host, &Path) ->
 }
 
 /// Checks that each folder has a file like this one.
-fn compare(file: &Path, folders: &[PathBuf]) -> Result<()> {
+pub(super) fn compare(file: &Path, folders: &[PathBuf]) -> Result<()> {
     let (right, name) = (fs::read(file)?, file.file_name().context("a file without a name")?);
     for folder in folders {
         ensure!(fs::read(folder.join(name))? == right, "another file in {}", folder.display());

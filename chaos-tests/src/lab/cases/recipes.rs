@@ -1,0 +1,73 @@
+//! The recipes of `docs/files.md`, each with the real program on three hosts.
+//!
+//! A script in `chaos-tests/recipes` has two functions. `publish` packs the file `payload` for nginx to serve, and `fetch` has a host
+//! get it and leave it in its folder.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::files::{all_get, compare};
+use crate::lab::cluster::Cluster;
+use crate::lab::command::wait_for;
+use crate::lab::daemon::Daemon;
+use crate::lab::image::noise;
+use crate::lab::netns::Host;
+use crate::lab::runtime::Route;
+use crate::lab::world::World;
+
+/// What the recipes with Python take; `recipes/install.sh` installs the second.
+pub(super) const PYTHON: &[&str] = &["nginx", "/opt/darter-lab/hub-0.36/bin/hf"];
+
+const RECIPES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/recipes");
+
+const PAYLOAD_BYTES: usize = 32 << 20;
+
+/// What the source may send, over the payload.
+const COPIES_MAX: f64 = 1.01;
+
+const DEADLINE: Duration = Duration::from_secs(120);
+
+/// Runs the recipe with this name.
+pub(super) async fn run(world: &mut World, recipe: &str) -> Result<String> {
+    let source = world.host("source").await?;
+    let name = format!("{}:8000", source.address);
+    let url = format!("http://{name}");
+    let darter = world.darter.clone();
+    let step = |host: &Host, folder: &Path, function: &str| {
+        let script = format!("{RECIPES}/{recipe}.sh");
+        let run = host.run("sh").args(["-euc", r#"cd; . "$0"; "$1""#, &script, function]).within(DEADLINE);
+        run.env("HOME", folder)
+            .env("SOURCE", &url)
+            .env("DARTER", &darter)
+            .env("NODE", host.name.trim_start_matches('h'))
+    };
+
+    let folder = world.directory("source")?;
+    fs::create_dir(folder.join("www"))?;
+    fs::write(folder.join("payload"), noise(recipe, PAYLOAD_BYTES))?;
+    fs::copy(format!("{RECIPES}/nginx.conf"), folder.join("nginx.conf"))?;
+    step(&source, &folder, "publish").output().await?;
+    let nginx = source.run("nginx").args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(&folder);
+    let _nginx = Daemon::start("nginx", nginx, &world.log("nginx"))?;
+    wait_for("nginx", DEADLINE, || async { source.run("curl").args(["--silent", &url]).output().await.is_ok() })
+        .await?;
+
+    let config = json!({
+        "endpoints": {"hf": url, "pypi": url},
+        "registry_mirror": {"listeners": [{"listen": "127.0.0.1:65010", "remote": url}]},
+        "rules": [{"regex": "/blobs/sha256"}, {"regex": "[.](deb|rpm)$"}],
+    });
+    let cluster = Cluster::start(world, Route { name: &name, ca: None, proxy: None }, 3, &config).await?;
+    let (folders, _) = all_get(world, &cluster, |host, folder| step(host, folder, "fetch")).await?;
+    compare(&folder.join("payload"), &folders)?;
+
+    let sent = fs::read_to_string(folder.join("sent.log"))?.lines().map(str::parse::<u64>).sum::<Result<u64, _>>()?;
+    let copies = sent as f64 / PAYLOAD_BYTES as f64;
+    let figures = format!("3 hosts took {} MiB: {copies:.3} copies from the source", PAYLOAD_BYTES >> 20);
+    ensure!((1.0..=COPIES_MAX).contains(&copies), "{figures}");
+    Ok(figures)
+}
