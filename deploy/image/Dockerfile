@@ -15,9 +15,9 @@ COPY . .
 ARG DARTER_COMMIT
 RUN target="$(uname -m)-unknown-linux-musl" \
     && rustup target add "$target" \
-    && cargo build --release --locked --package darter-agent --bin darter --target "$target" \
+    && cargo build --profile shipped --locked --package darter-agent --bin darter --target "$target" \
     && mkdir -p /image/usr/bin \
-    && strip -o /image/usr/bin/darter "target/$target/release/darter"
+    && strip -o /image/usr/bin/darter "target/$target/shipped/darter"
 # What the agent needs besides: the system's certificate authorities, and places for its cache and for `darter demo`. Init containers
 # of older manifests call `install`, which darter does under that name.
 RUN ln -s darter /image/usr/bin/install \

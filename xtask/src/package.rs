@@ -39,9 +39,16 @@ pub(crate) fn build(triple: &str) -> Result<()> {
         let path = std::env::var("PATH").unwrap_or_default();
         build.arg("zigbuild").env("PATH", format!("{}:{path}", programs.display()));
     }
-    build.args(["--release", "--locked", "--package", "darter-agent", "--bin", "darter", "--target", triple]);
-    // Their package for debuggers has the line numbers.
-    succeed(build.env("CARGO_PROFILE_RELEASE_DEBUG", "line-tables-only"))
+    succeed(build.args([
+        "--profile=shipped",
+        "--locked",
+        "--package",
+        "darter-agent",
+        "--bin",
+        "darter",
+        "--target",
+        triple,
+    ]))
 }
 
 /// The folder of the programs that compile for other processors, which are installed at the first call.
@@ -61,7 +68,7 @@ pub(crate) fn debs(triple: &str) -> Result<Vec<PathBuf>> {
         fs::remove_dir_all(&folder)?;
     }
     let source = folder.join("source");
-    lay_out(&source, &target()?.join(triple).join("release"))?;
+    lay_out(&source, &target()?.join(triple).join("shipped"))?;
     let mut package = Command::new("dpkg-buildpackage");
     package.args(["--build=binary", "--no-sign", &format!("--host-arch={}", architecture(triple)?)]);
     succeed(package.current_dir(&source))?;

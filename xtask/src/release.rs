@@ -58,7 +58,7 @@ pub(crate) fn make() -> Result<()> {
 
 /// The program without what `option` takes away.
 fn strip(triple: &str, option: &str) -> Result<PathBuf> {
-    let whole = target()?.join(triple).join("release/darter");
+    let whole = target()?.join(triple).join("shipped/darter");
     let stripped = whole.with_file_name("darter-stripped");
     // Binutils of the program's own processor have its name before theirs.
     let native = triple.starts_with(std::env::consts::ARCH);
