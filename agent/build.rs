@@ -23,7 +23,9 @@ fn main() -> io::Result<()> {
 /// that ran again, the library would be compiled as well.
 fn commits() -> io::Result<PathBuf> {
     println!("cargo::rerun-if-env-changed=DARTER_COMMIT");
-    let told = env::var("DARTER_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let told = env::var("DARTER_COMMIT")
+        .ok()
+        .filter(|commit| !commit.is_empty());
     let told = told.or_else(|| (!ARCHIVED.starts_with('$')).then(|| ARCHIVED.to_owned()));
     if told.is_none()
         && let Some(log) = checked_out(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))

@@ -40,25 +40,56 @@ const FILES: u64 = 6;
 /// The kernel counts CPU time in these.
 const TICKS: f64 = 100.0;
 
-const WAYS: [&str; 7] = ["plain", "rustls", "tcp", "quic", "file-rustls", "file-tcp", "file-quic"];
+const WAYS: [&str; 7] = [
+    "plain",
+    "rustls",
+    "tcp",
+    "quic",
+    "file-rustls",
+    "file-tcp",
+    "file-quic",
+];
 
 fn main() {
-    let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
-    let option =
-        |name: &str| arguments.iter().position(|argument| argument == name).map(|at| arguments[at + 1].clone());
+    let arguments: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|argument| argument != "--bench")
+        .collect();
+    let option = |name: &str| {
+        arguments
+            .iter()
+            .position(|argument| argument == name)
+            .map(|at| arguments[at + 1].clone())
+    };
     let gib: u64 = option("--gib").map_or(1, |gib| gib.parse().unwrap());
     if let Some(role) = option("--role") {
-        let (way, dir) = (option("--way").unwrap(), PathBuf::from(option("--dir").unwrap()));
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let (way, dir) = (
+            option("--way").unwrap(),
+            PathBuf::from(option("--dir").unwrap()),
+        );
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap();
         return runtime.block_on(end(&role, &way, &dir, gib));
     }
     let mtu = option("--mtu").unwrap_or_else(|| "1500".to_owned());
-    let named: Vec<&str> = WAYS.into_iter().filter(|way| arguments.iter().any(|argument| argument == way)).collect();
-    let ways = if named.is_empty() { WAYS.to_vec() } else { named };
+    let named: Vec<&str> = WAYS
+        .into_iter()
+        .filter(|way| arguments.iter().any(|argument| argument == way))
+        .collect();
+    let ways = if named.is_empty() {
+        WAYS.to_vec()
+    } else {
+        named
+    };
     let lab = Lab::new(&mtu);
     // Else it is how fast the host of this machine finds pages again that is measured.
     let _memory = Hold::take();
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
     runtime.block_on(touch(FILES * gib * GIB)).unwrap();
     println!(
         "MTU {mtu}, {gib} GiB; CPU s per GiB\n{:<14} {:>8} {:>8} {:>8} {:>8}",
@@ -83,9 +114,13 @@ impl Lab {
         for name in &names {
             ip(&["netns", "add", name]);
         }
-        let lab = Self { names: names.clone(), dir };
+        let lab = Self {
+            names: names.clone(),
+            dir,
+        };
         ip(&[
-            "-n", a, "link", "add", "eth0", "mtu", mtu, "type", "veth", "peer", "name", "eth0", "mtu", mtu, "netns", b,
+            "-n", a, "link", "add", "eth0", "mtu", mtu, "type", "veth", "peer", "name", "eth0",
+            "mtu", mtu, "netns", b,
         ]);
         for (name, address) in names.iter().zip(["10.77.0.1/24", "10.77.0.2/24"]) {
             ip(&["-n", name, "addr", "add", address, "dev", "eth0"]);
@@ -95,11 +130,25 @@ impl Lab {
         lab
     }
 
-    fn spawn(&self, at: usize, role: &str, way: &str, gib: u64) -> (Child, BufReader<std::process::ChildStdout>) {
+    fn spawn(
+        &self,
+        at: usize,
+        role: &str,
+        way: &str,
+        gib: u64,
+    ) -> (Child, BufReader<std::process::ChildStdout>) {
         let mut child = Command::new("ip")
             .args(["netns", "exec", &self.names[at]])
             .arg(std::env::current_exe().unwrap())
-            .args(["--role", role, "--way", way, "--gib", &gib.to_string(), "--dir"])
+            .args([
+                "--role",
+                role,
+                "--way",
+                way,
+                "--gib",
+                &gib.to_string(),
+                "--dir",
+            ])
             .arg(self.dir.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -119,7 +168,10 @@ impl Lab {
         drop(server.stdin.take());
         let served: f64 = line(&mut said).parse().unwrap();
         server.wait().unwrap();
-        let got: Vec<f64> = got.split(' ').map(|number| number.parse().unwrap()).collect();
+        let got: Vec<f64> = got
+            .split(' ')
+            .map(|number| number.parse().unwrap())
+            .collect();
         let per_gib = |seconds: f64| seconds / gib as f64;
         println!(
             "{way:<14} {:>8.2} {:>8.2} {:>8.2} {:>8.1}",
@@ -140,7 +192,14 @@ impl Drop for Lab {
 }
 
 fn ip(arguments: &[&str]) {
-    assert!(Command::new("ip").args(arguments).status().unwrap().success(), "ip {arguments:?}");
+    assert!(
+        Command::new("ip")
+            .args(arguments)
+            .status()
+            .unwrap()
+            .success(),
+        "ip {arguments:?}"
+    );
 }
 
 fn line(from: &mut impl BufRead) -> String {
@@ -152,7 +211,12 @@ fn line(from: &mut impl BufRead) -> String {
 /// CPU time of this process until now, its threads' and the system's on its behalf.
 fn cpu() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
+    let fields: Vec<&str> = stat
+        .rsplit(')')
+        .next()
+        .unwrap()
+        .split_whitespace()
+        .collect();
     (fields[11].parse::<f64>().unwrap() + fields[12].parse::<f64>().unwrap()) / TICKS
 }
 
@@ -164,7 +228,9 @@ async fn end(role: &str, way: &str, dir: &Path, gib: u64) {
         println!("ready");
         let before = cpu();
         let serving = tokio::spawn(serving.run());
-        tokio::task::spawn_blocking(|| line(&mut std::io::stdin().lock())).await.unwrap();
+        tokio::task::spawn_blocking(|| line(&mut std::io::stdin().lock()))
+            .await
+            .unwrap();
         println!("{}", cpu() - before);
         serving.abort();
     } else {
@@ -175,7 +241,13 @@ async fn end(role: &str, way: &str, dir: &Path, gib: u64) {
             (store, blob)
         });
         let (before, begin) = (cpu(), Instant::now());
-        get(way, dir, pieces, into.as_ref().map(|(_, blob)| blob.clone())).await;
+        get(
+            way,
+            dir,
+            pieces,
+            into.as_ref().map(|(_, blob)| blob.clone()),
+        )
+        .await;
         println!("{} {}", cpu() - before, begin.elapsed().as_secs_f64());
     }
 }
@@ -202,7 +274,11 @@ fn member(seed: u8) -> (Arc<ClusterKeys>, NodeKey) {
 }
 
 fn transport(seed: u8, way: &str) -> Transport {
-    let mode = if way.ends_with("quic") { Mode::Quic } else { Mode::Tcp };
+    let mode = if way.ends_with("quic") {
+        Mode::Quic
+    } else {
+        Mode::Tcp
+    };
     let (keys, node) = member(seed);
     Transport::bind(listen(seed), mode, keys, &node, Arc::default()).unwrap()
 }
@@ -230,12 +306,19 @@ fn task(pieces: u32) -> (TaskId, Geometry) {
     }
     let digest = Digest::Sha256(hasher.finalize().into());
     let length = u64::from(pieces) * u64::from(PIECE);
-    (TaskId::blob(digest), Geometry::new(length, PieceSize::new(PIECE).unwrap()).unwrap())
+    (
+        TaskId::blob(digest),
+        Geometry::new(length, PieceSize::new(PIECE).unwrap()).unwrap(),
+    )
 }
 
 enum Serving {
     Plain(TcpListener),
-    Rustls(TcpListener, tokio_rustls::TlsAcceptor, Option<Arc<std::fs::File>>),
+    Rustls(
+        TcpListener,
+        tokio_rustls::TlsAcceptor,
+        Option<Arc<std::fs::File>>,
+    ),
     Ours(Transport, Option<(Arc<Store>, TaskId)>),
 }
 
@@ -258,10 +341,18 @@ impl Serving {
                     std::fs::write(dir.join("held"), content).unwrap();
                     Arc::new(std::fs::File::open(dir.join("held")).unwrap())
                 });
-                Self::Rustls(TcpListener::bind(listen(1)).await.unwrap(), Arc::new(config).into(), file)
+                Self::Rustls(
+                    TcpListener::bind(listen(1)).await.unwrap(),
+                    Arc::new(config).into(),
+                    file,
+                )
             }
             _ => {
-                let held = if way.starts_with("file") { Some(fill(dir, pieces).await) } else { None };
+                let held = if way.starts_with("file") {
+                    Some(fill(dir, pieces).await)
+                } else {
+                    None
+                };
                 Self::Ours(transport(1, way), held)
             }
         }
@@ -277,11 +368,13 @@ impl Serving {
                 let stream = listener.accept().await.unwrap().0;
                 stream.set_nodelay(true).unwrap();
                 let (acceptor, file) = (acceptor.clone(), file.clone());
-                streams.spawn(async move { give(acceptor.accept(stream).await.unwrap(), file).await });
+                streams
+                    .spawn(async move { give(acceptor.accept(stream).await.unwrap(), file).await });
             },
             Self::Ours(transport, held) => {
                 let (ready, node) = (piece(), member(1).1);
-                let geometry = Geometry::new(u64::from(PIECE), PieceSize::new(PIECE).unwrap()).unwrap();
+                let geometry =
+                    Geometry::new(u64::from(PIECE), PieceSize::new(PIECE).unwrap()).unwrap();
                 let any = TaskId::blob(Digest::Sha256([0; 32]));
                 let digest = darter_tracker::PieceDigest::of(&ready);
                 let proof = node.sign_piece(&any, &geometry, PieceIndex(0), digest);
@@ -314,9 +407,14 @@ async fn fill(dir: &Path, pieces: u32) -> (Arc<Store>, TaskId) {
     let (node, hashed) = (member(1).1, Hashed::of(piece()).await.unwrap());
     for index in (0..pieces).map(PieceIndex) {
         let proof = node.sign_piece(&task, &geometry, index, hashed.digest());
-        blob.write(index, &proof, hashed.clone(), PieceOrigin::Registry).await.unwrap();
+        blob.write(index, &proof, hashed.clone(), PieceOrigin::Registry)
+            .await
+            .unwrap();
     }
-    blob.state().wait_for(|progress| progress.outcome == Outcome::Complete).await.unwrap();
+    blob.state()
+        .wait_for(|progress| progress.outcome == Outcome::Complete)
+        .await
+        .unwrap();
     (store, task)
 }
 
@@ -326,7 +424,8 @@ async fn give(mut stream: impl AsyncRead + AsyncWrite + Unpin, file: Option<Arc<
     while let Ok(index) = stream.read_u32().await {
         if let Some(file) = file.clone() {
             piece = blocking(move || {
-                file.read_exact_at(&mut piece, u64::from(index) * u64::from(PIECE)).unwrap();
+                file.read_exact_at(&mut piece, u64::from(index) * u64::from(PIECE))
+                    .unwrap();
                 piece
             })
             .await;
@@ -344,7 +443,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
     let mut jobs = JoinSet::new();
-    let file = (way == "file-rustls").then(|| Arc::new(std::fs::File::create(dir.join("got")).unwrap()));
+    let file =
+        (way == "file-rustls").then(|| Arc::new(std::fs::File::create(dir.join("got")).unwrap()));
     match way {
         "plain" | "rustls" | "file-rustls" => {
             for job in 0..PARALLEL {
@@ -354,7 +454,11 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
                     jobs.spawn(take(stream, job, pieces / PARALLEL, None));
                 } else {
                     let mut roots = rustls::RootCertStore::empty();
-                    roots.add(CertificateDer::from(std::fs::read(dir.join("cert")).unwrap())).unwrap();
+                    roots
+                        .add(CertificateDer::from(
+                            std::fs::read(dir.join("cert")).unwrap(),
+                        ))
+                        .unwrap();
                     let config = rustls::ClientConfig::builder_with_provider(provider())
                         .with_protocol_versions(&[&rustls::version::TLS13])
                         .unwrap()
@@ -368,7 +472,13 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
             }
         }
         _ => {
-            let (transport, peer) = (transport(2, way), Peer { id: member(1).1.id(), addr: listen(1) });
+            let (transport, peer) = (
+                transport(2, way),
+                Peer {
+                    id: member(1).1.id(),
+                    addr: listen(1),
+                },
+            );
             for job in 0..PARALLEL {
                 let (transport, into) = (transport.clone(), into.clone());
                 jobs.spawn(async move {
@@ -381,14 +491,19 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
                         drop(stream);
                         if let Some(blob) = &into {
                             let hashed = Hashed::of(bytes).await.unwrap();
-                            blob.write(PieceIndex(index), &proof, hashed, PieceOrigin::Peer).await.unwrap();
+                            blob.write(PieceIndex(index), &proof, hashed, PieceOrigin::Peer)
+                                .await
+                                .unwrap();
                         }
                     }
                 });
             }
             jobs.join_all().await;
             if let Some(blob) = into {
-                blob.state().wait_for(|progress| progress.outcome == Outcome::Complete).await.unwrap();
+                blob.state()
+                    .wait_for(|progress| progress.outcome == Outcome::Complete)
+                    .await
+                    .unwrap();
             }
             return;
         }
@@ -411,7 +526,8 @@ async fn take(
         if let Some(file) = file.clone() {
             piece = blocking(move || {
                 std::hint::black_box((blake3::hash(&piece), Sha256::digest(&piece)));
-                file.write_all_at(&piece, u64::from(index) * u64::from(PIECE)).unwrap();
+                file.write_all_at(&piece, u64::from(index) * u64::from(PIECE))
+                    .unwrap();
                 piece
             })
             .await;

@@ -102,7 +102,8 @@ struct Tasks {
 impl Tasks {
     /// Goes on with what may be left at any moment, until peers are served no more.
     fn keep(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.backs.spawn(self.back.clone().run_until_cancelled_owned(task));
+        self.backs
+            .spawn(self.back.clone().run_until_cancelled_owned(task));
     }
 }
 
@@ -114,7 +115,10 @@ impl Tasks {
 pub async fn run(
     mut config: Config,
     passed: Passed,
-    (read, log): (impl Fn() -> Result<Config, Problems> + Clone + Send + 'static, telemetry::Log),
+    (read, log): (
+        impl Fn() -> Result<Config, Problems> + Clone + Send + 'static,
+        telemetry::Log,
+    ),
 ) -> anyhow::Result<()> {
     // Before anything is started: a signal during the start stops it right after.
     let mut terminate = signal(SignalKind::terminate())?;
@@ -141,7 +145,12 @@ pub async fn run(
 impl Running {
     /// Leaves the cluster, lets what is being served finish, and closes.
     async fn stop(self) {
-        let Tasks { front, fronts, back, backs } = &self.tasks;
+        let Tasks {
+            front,
+            fronts,
+            back,
+            backs,
+        } = &self.tasks;
         front.cancel();
         fronts.close();
         backs.close();
@@ -158,7 +167,10 @@ impl Running {
         if drained.is_err() {
             tracing::warn!("clients are cut off that were still being served");
         }
-        if tokio::time::timeout(PULLS_END, self.flights.stop()).await.is_err() {
+        if tokio::time::timeout(PULLS_END, self.flights.stop())
+            .await
+            .is_err()
+        {
             tracing::warn!("pulls are cut off that had not ended");
         }
         // Responses that were being streamed have ended with their pulls.

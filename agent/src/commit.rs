@@ -8,7 +8,10 @@ static COMMIT: [u8; DIGITS] = last(include_bytes!(env!("COMMITS_FILE")));
 
 /// The first digits of the commit, if anything names it.
 pub(crate) fn checked_out() -> Option<&'static str> {
-    std::str::from_utf8(&COMMIT).ok().map(str::trim_end).filter(|digits| !digits.is_empty())
+    std::str::from_utf8(&COMMIT)
+        .ok()
+        .map(str::trim_end)
+        .filter(|digits| !digits.is_empty())
 }
 
 /// The commit of the last line, each of which is `BEFORE AFTER ...`. Where there is none, and behind one that is short, blanks.
@@ -21,7 +24,10 @@ const fn last(lines: &[u8]) -> [u8; DIGITS] {
         at += 1;
     }
     let (mut digits, mut count) = ([b' '; DIGITS], 0);
-    while count < DIGITS && at + 1 + count < lines.len() && lines[at + 1 + count].is_ascii_hexdigit() {
+    while count < DIGITS
+        && at + 1 + count < lines.len()
+        && lines[at + 1 + count].is_ascii_hexdigit()
+    {
         digits[count] = lines[at + 1 + count];
         count += 1;
     }

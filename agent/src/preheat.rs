@@ -162,7 +162,10 @@ impl Shown {
     /// When it began and when it was last seen to go on, in the words of RFC 3339.
     #[must_use]
     pub fn times(&self) -> [&str; 2] {
-        [&self.start_time, self.finish_time.as_ref().unwrap_or(&self.start_time)]
+        [
+            &self.start_time,
+            self.finish_time.as_ref().unwrap_or(&self.start_time),
+        ]
     }
 }
 
@@ -206,7 +209,15 @@ impl Preheats {
         jobs: TaskTracker,
         stopping: CancellationToken,
     ) -> Arc<Self> {
-        Arc::new(Self { connect, hub, commander, images, tasks: Mutex::new(LruCache::new(KNOWN_MAX)), jobs, stopping })
+        Arc::new(Self {
+            connect,
+            hub,
+            commander,
+            images,
+            tasks: Mutex::new(LruCache::new(KNOWN_MAX)),
+            jobs,
+            stopping,
+        })
     }
 
     /// Begins a preheat, unless the same one runs or was done a moment ago.
@@ -221,17 +232,29 @@ impl Preheats {
             match &task.ended {
                 None => return Ok(Outcome::Started(id)),
                 // A kept image may have been released since.
-                Some((at, Ok(()))) if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < FRESH) => {
+                Some((at, Ok(())))
+                    if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < FRESH) =>
+                {
                     return Ok(Outcome::Done(id));
                 }
                 Some(_) => {}
             }
         }
-        if tasks.iter().filter(|(_, task)| task.ended.is_none()).count() >= RUNNING_MAX {
+        if tasks
+            .iter()
+            .filter(|(_, task)| task.ended.is_none())
+            .count()
+            >= RUNNING_MAX
+        {
             return Err(Refusal::Busy);
         }
         let (progress, stop) = (Arc::<Progress>::default(), self.stopping.child_token());
-        let task = Task { started: SystemTime::now(), ended: None, progress: progress.clone(), stop: stop.clone() };
+        let task = Task {
+            started: SystemTime::now(),
+            ended: None,
+            progress: progress.clone(),
+            stop: stop.clone(),
+        };
         tasks.put(id.clone(), task);
         drop(tasks);
         let (this, name) = (self.clone(), id.clone());
@@ -239,14 +262,23 @@ impl Preheats {
             let work = tokio::time::timeout(LONGEST, job.run(&progress));
             let ended = match stop.run_until_cancelled(work).await {
                 Some(Ok(ended)) => ended.map_err(|failure| failure.to_string()),
-                Some(Err(_)) => Err(format!("it was not done after {} h", LONGEST.as_secs() / 3600)),
+                Some(Err(_)) => Err(format!(
+                    "it was not done after {} h",
+                    LONGEST.as_secs() / 3600
+                )),
                 None => Err("it was stopped".to_owned()),
             };
             match &ended {
-                Ok(()) => tracing::info!(preheat = name, bytes = progress.done.load(Ordering::Relaxed), "preheated"),
+                Ok(()) => tracing::info!(
+                    preheat = name,
+                    bytes = progress.done.load(Ordering::Relaxed),
+                    "preheated"
+                ),
                 Err(error) => tracing::warn!(preheat = name, error, "a preheat failed"),
             }
-            if let Some(task) = lock(&this.tasks).peek_mut(&name).filter(|task| Arc::ptr_eq(&task.progress, &progress))
+            if let Some(task) = lock(&this.tasks)
+                .peek_mut(&name)
+                .filter(|task| Arc::ptr_eq(&task.progress, &progress))
             {
                 task.ended = Some((SystemTime::now(), ended));
             }
@@ -258,7 +290,12 @@ impl Preheats {
     #[must_use]
     pub fn look(&self, id: &str) -> Option<Shown> {
         let mut tasks = lock(&self.tasks);
-        let Task { started, ended, progress, .. } = tasks.get(id)?;
+        let Task {
+            started,
+            ended,
+            progress,
+            ..
+        } = tasks.get(id)?;
         let time = |at: SystemTime| humantime::format_rfc3339_seconds(at).to_string();
         let (status, error) = match ended {
             None => ("RUNNING", ""),
@@ -281,7 +318,11 @@ impl Preheats {
     /// The whole name of the preheat that begins so.
     #[must_use]
     pub fn find(&self, beginning: &str) -> Option<String> {
-        lock(&self.tasks).iter().map(|(id, _)| id).find(|id| id.starts_with(beginning)).cloned()
+        lock(&self.tasks)
+            .iter()
+            .map(|(id, _)| id)
+            .find(|id| id.starts_with(beginning))
+            .cloned()
     }
 
     /// Stops a preheat and forgets it; tells whether it was known. What came stays in the cache.
@@ -306,10 +347,14 @@ impl Source {
     /// Checks an order to keep it on so many nodes.
     fn kept(&self, copies: u8) -> Result<(ImageName, u8), Refusal> {
         let name = match self {
-            Self::Image(url, _) => url.authority().and_then(|host| ImageName::of_path(host.as_str(), url.path())),
+            Self::Image(url, _) => url
+                .authority()
+                .and_then(|host| ImageName::of_path(host.as_str(), url.path())),
             Self::File(_) | Self::Model(..) => None,
         };
-        let order = name.filter(|_| (1..=KEEP_MAX).contains(&copies)).map(|name| (name, copies));
+        let order = name
+            .filter(|_| (1..=KEEP_MAX).contains(&copies))
+            .map(|name| (name, copies));
         order.ok_or_else(|| Refusal::Wrong(format!("keep is for images, on 1 to {KEEP_MAX} nodes")))
     }
 }
@@ -330,7 +375,9 @@ impl Job {
         let wrong = |what: &str| Refusal::Wrong(what.to_owned());
         let mut headers = HeaderMap::new();
         for (name, value) in &request.headers {
-            let value = value.as_str().ok_or_else(|| wrong("a header is not text"))?;
+            let value = value
+                .as_str()
+                .ok_or_else(|| wrong("a header is not text"))?;
             let header = (name.parse::<HeaderName>().ok()).zip(HeaderValue::from_str(value).ok());
             let (name, value) = header.ok_or_else(|| wrong("a header cannot be sent"))?;
             headers.insert(name, value);
@@ -338,53 +385,91 @@ impl Job {
         let url = || {
             let url: Uri = request.url.parse().map_err(|_| wrong("url is none"))?;
             let known = matches!(url.scheme_str(), Some("http" | "https"));
-            known.then_some(url).ok_or_else(|| wrong("url is not one of http or https"))
+            known
+                .then_some(url)
+                .ok_or_else(|| wrong("url is not one of http or https"))
         };
         let source = match request.kind {
             Kind::Image => {
                 let url = url()?;
                 if !image::is_manifest(&url) {
-                    return Err(wrong("url is not that of a manifest: .../v2/NAME/manifests/TAG"));
+                    return Err(wrong(
+                        "url is not that of a manifest: .../v2/NAME/manifests/TAG",
+                    ));
                 }
-                let platform = request.platform.as_deref().map_or_else(|| Ok(Platform::own()), str::parse);
-                Source::Image(url, platform.map_err(|_| wrong("platform is not like linux/amd64, nor all"))?)
+                let platform = request
+                    .platform
+                    .as_deref()
+                    .map_or_else(|| Ok(Platform::own()), str::parse);
+                Source::Image(
+                    url,
+                    platform.map_err(|_| wrong("platform is not like linux/amd64, nor all"))?,
+                )
             }
             Kind::File => Source::File(url()?),
             Kind::Model => {
-                let hub = preheats.hub.clone().ok_or_else(|| wrong("this agent has no hub: endpoints.hf is null"))?;
+                let hub = preheats
+                    .hub
+                    .clone()
+                    .ok_or_else(|| wrong("this agent has no hub: endpoints.hf is null"))?;
                 Source::Model(hub, request.url.parse().map_err(Refusal::Wrong)?)
             }
         };
         if !matches!(source, Source::Image(..)) {
             let mut form = form_urlencoded::Serializer::new(String::new());
-            for (name, value) in [("filter", &request.filter), ("identifier", &request.identifier)] {
+            for (name, value) in [
+                ("filter", &request.filter),
+                ("identifier", &request.identifier),
+            ] {
                 if let Some(value) = value.as_ref().filter(|value| !value.is_empty()) {
                     form.append_pair(name, value);
                 }
             }
             // What is encoded so is always a header value.
-            headers.insert(FILE_MARK, HeaderValue::try_from(form.finish()).map_err(|_| wrong("filter is none"))?);
+            headers.insert(
+                FILE_MARK,
+                HeaderValue::try_from(form.finish()).map_err(|_| wrong("filter is none"))?,
+            );
         }
-        let nodes = request.nodes.as_deref().map(str::parse::<Nodes>).transpose().map_err(Refusal::Wrong)?;
+        let nodes = request
+            .nodes
+            .as_deref()
+            .map(str::parse::<Nodes>)
+            .transpose()
+            .map_err(Refusal::Wrong)?;
         let others = match (nodes, preheats.commander.clone()) {
             (Some(_), None) => return Err(wrong("this agent has no peers: it has no secret")),
             (nodes, commander) => commander.zip(nodes),
         };
         let keep = request.keep.map(|copies| source.kept(copies)).transpose()?;
         let client = Client::new(preheats.connect.clone(), headers);
-        Ok(Self { client, source, others, keep, images: preheats.images.clone() })
+        Ok(Self {
+            client,
+            source,
+            others,
+            keep,
+            images: preheats.images.clone(),
+        })
     }
 
     async fn run(self, progress: &Progress) -> Result<(), Failure> {
         progress.nodes.store(1, Ordering::Relaxed);
-        let files = |files: Vec<(TaskId, u64)>| files.into_iter().flat_map(|(task, length)| tasks_of(task, length));
+        let files = |files: Vec<(TaskId, u64)>| {
+            files
+                .into_iter()
+                .flat_map(|(task, length)| tasks_of(task, length))
+        };
         let tasks = match &self.source {
-            Source::Image(url, platform) => image::fetch(&self.client, url, platform, progress).await?,
+            Source::Image(url, platform) => {
+                image::fetch(&self.client, url, platform, progress).await?
+            }
             Source::File(url) => {
                 let (length, task) = self.client.drain(url, None, progress).await?;
                 files(task.map(|task| (task, length)).into_iter().collect()).collect()
             }
-            Source::Model(hub, model) => files(model::fetch(&self.client, hub, model, progress).await?).collect(),
+            Source::Model(hub, model) => {
+                files(model::fetch(&self.client, hub, model, progress).await?).collect()
+            }
         };
         progress.nodes_done.store(1, Ordering::Relaxed);
         if let Some((name, copies)) = &self.keep {
@@ -424,34 +509,53 @@ impl Job {
         if report.failed.is_empty() {
             return Ok(());
         }
-        Err(Failure::Nodes { done: report.done + 1, wanted, missing: missing(&report) })
+        Err(Failure::Nodes {
+            done: report.done + 1,
+            wanted,
+            missing: missing(&report),
+        })
     }
 }
 
 /// Which members do not have it, and what can be done about that.
 fn missing(report: &Report) -> String {
-    let others: Vec<_> = report.failed.iter().filter(|member| !report.earlier.contains(member)).collect();
-    let others = (!others.is_empty()).then(|| format!("not on {}: ask again to try those once more", named(others)));
+    let others: Vec<_> = report
+        .failed
+        .iter()
+        .filter(|member| !report.earlier.contains(member))
+        .collect();
+    let others = (!others.is_empty())
+        .then(|| format!("not on {}: ask again to try those once more", named(others)));
     let earlier = (!report.earlier.is_empty()).then(|| {
         let members = named(&report.earlier);
         format!("not on {members}: an earlier release runs there, which cannot be told to, and fetches it when somebody pulls it there")
     });
-    others.into_iter().chain(earlier).collect::<Vec<_>>().join("; ")
+    others
+        .into_iter()
+        .chain(earlier)
+        .collect::<Vec<_>>()
+        .join("; ")
 }
 
 /// Names what is asked for. Who asks does not matter: the cache is the same.
 fn id_of(request: &Request) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("darter: a preheat");
-    let said =
-        [&request.filter, &request.identifier, &request.platform].map(|said| said.as_deref().unwrap_or_default());
+    let said = [&request.filter, &request.identifier, &request.platform]
+        .map(|said| said.as_deref().unwrap_or_default());
     let nodes = request.nodes.as_deref();
     let kind = match request.kind {
         Kind::Image => "image",
         Kind::File => "file",
         Kind::Model => "model",
     };
-    for part in [kind, request.url.as_str()].into_iter().chain(said).chain(nodes) {
-        hasher.update(&(part.len() as u64).to_le_bytes()).update(part.as_bytes());
+    for part in [kind, request.url.as_str()]
+        .into_iter()
+        .chain(said)
+        .chain(nodes)
+    {
+        hasher
+            .update(&(part.len() as u64).to_le_bytes())
+            .update(part.as_bytes());
     }
     hasher.update(request.keep.as_slice());
     hasher.finalize().to_hex()[..32].to_owned()
@@ -466,11 +570,24 @@ mod tests {
         let member = |last: u8| std::net::SocketAddr::from(([10, 0, 0, last], 1));
         let said = |failed: &[u8], earlier: &[u8]| {
             let members = |all: &[u8]| all.iter().copied().map(member).collect();
-            missing(&Report { failed: members(failed), earlier: members(earlier), ..Report::default() })
+            missing(&Report {
+                failed: members(failed),
+                earlier: members(earlier),
+                ..Report::default()
+            })
         };
-        assert_eq!(said(&[1], &[]), "not on 10.0.0.1:1: ask again to try those once more");
+        assert_eq!(
+            said(&[1], &[]),
+            "not on 10.0.0.1:1: ask again to try those once more"
+        );
         let (both, old) = (said(&[1, 2], &[2]), said(&[2], &[2]));
-        assert!(both.starts_with("not on 10.0.0.1:1: ask again") && both.ends_with(&old), "{both}");
-        assert!(old.starts_with("not on 10.0.0.2:1: an earlier release") && !old.contains("ask again"), "{old}");
+        assert!(
+            both.starts_with("not on 10.0.0.1:1: ask again") && both.ends_with(&old),
+            "{both}"
+        );
+        assert!(
+            old.starts_with("not on 10.0.0.2:1: an earlier release") && !old.contains("ask again"),
+            "{old}"
+        );
     }
 }

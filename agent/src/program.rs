@@ -28,7 +28,8 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
         };
     }
     let command = Args::command().version(&*version::build().leak());
-    let args = Args::from_arg_matches(&command.clone().get_matches()).unwrap_or_else(|error| error.exit());
+    let args =
+        Args::from_arg_matches(&command.clone().get_matches()).unwrap_or_else(|error| error.exit());
     match args.command {
         Command::Agent(args) => agent(&args),
         Command::Get(args) => run(get::run(&args)),
@@ -39,7 +40,9 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
             Err(error) => done(Err(error)),
         },
         Command::Config { command } => cli::config::run(&command),
-        Command::Node { command: NodeCommand::Configure(args) } => ask(cli::node::configure(&args)),
+        Command::Node {
+            command: NodeCommand::Configure(args),
+        } => ask(cli::node::configure(&args)),
         Command::Pod { command } => ask(cli::pod::run(&command)),
         Command::Status(args) => show(cli::status::status(&args)),
         Command::Peers(args) => show(cli::status::peers(&args)),
@@ -59,7 +62,13 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
 fn write_no_core() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Core);
     // To lower a limit takes no right.
-    let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum });
+    let _ = setrlimit(
+        Resource::Core,
+        Rlimit {
+            current: Some(0),
+            maximum,
+        },
+    );
 }
 
 /// Does what may fail with a message.
@@ -85,8 +94,9 @@ fn agent(args: &cli::AgentArgs) -> ExitCode {
     let read = move || Config::load(&file, cli::config::variables());
     let loaded = read().and_then(|config| {
         // Before any thread is there.
-        let passed = activation::take(&config.client_listeners())
-            .map_err(|error| config.problems(vec![config.problem("proxy.listen", error.to_string())]))?;
+        let passed = activation::take(&config.client_listeners()).map_err(|error| {
+            config.problems(vec![config.problem("proxy.listen", error.to_string())])
+        })?;
         config.try_listeners(&passed.keys().copied().collect::<Vec<_>>())?;
         Ok((config, passed))
     });
@@ -140,5 +150,9 @@ const WORKERS_MAX: usize = 8;
 fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let workers = (cores / CORES_PER_WORKER).clamp(1, WORKERS_MAX);
-    tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build()?.block_on(future)
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(workers)
+        .enable_all()
+        .build()?
+        .block_on(future)
 }

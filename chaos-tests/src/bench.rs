@@ -38,12 +38,18 @@ pub async fn main() -> Result<ExitCode> {
     match (rollout, command) {
         (Some(settings), _) => {
             if let Err(problem) = settings.check() {
-                Arguments::command().error(ErrorKind::ArgumentConflict, problem).exit();
+                Arguments::command()
+                    .error(ErrorKind::ArgumentConflict, problem)
+                    .exit();
             }
             world::clearing_up(series::series(&settings)).await
         }
-        (_, Some(Command::Fast { runs, stages })) => world::clearing_up(fast::fast(runs, &stages)).await,
-        (_, Some(Command::Links { mbps, streams })) => world::clearing_up(links::links(mbps, streams)).await,
+        (_, Some(Command::Fast { runs, stages })) => {
+            world::clearing_up(fast::fast(runs, &stages)).await
+        }
+        (_, Some(Command::Links { mbps, streams })) => {
+            world::clearing_up(links::links(mbps, streams)).await
+        }
         (_, Some(Command::Inside(inside))) => inside.run().await,
         (None, None) => bail!("no mode is given"),
     }

@@ -92,10 +92,18 @@ struct Case {
 
 macro_rules! case {
     ($name:literal, pull, $run:path) => {
-        Case { name: $name, pushes: false, run: |talk| Box::pin($run(talk)) }
+        Case {
+            name: $name,
+            pushes: false,
+            run: |talk| Box::pin($run(talk)),
+        }
     };
     ($name:literal, push, $run:path) => {
-        Case { name: $name, pushes: true, run: |talk| Box::pin($run(talk)) }
+        Case {
+            name: $name,
+            pushes: true,
+            run: |talk| Box::pin($run(talk)),
+        }
     };
 }
 
@@ -164,7 +172,10 @@ pub async fn run(target: &Target, subject: &Subject) -> Result<Vec<Verdict>> {
         Subject::There(repository, tag) => found(target, repository, tag).await?,
     });
     let mut verdicts = Vec::new();
-    for case in CASES.iter().filter(|case| session.made.is_some() || !case.pushes) {
+    for case in CASES
+        .iter()
+        .filter(|case| session.made.is_some() || !case.pushes)
+    {
         let mut talk = Talk::new(Arc::clone(&session));
         let ended = (case.run)(&mut talk).await;
         let why = match &ended {
@@ -177,7 +188,11 @@ pub async fn run(target: &Target, subject: &Subject) -> Result<Vec<Verdict>> {
             Err(Flaw::Unsupported(_)) => Outcome::Unsupported(why),
             Err(Flaw::Violates(_)) => Outcome::Violates(why),
         };
-        verdicts.push(Verdict { case: case.name.to_owned(), outcome, answers });
+        verdicts.push(Verdict {
+            case: case.name.to_owned(),
+            outcome,
+            answers,
+        });
     }
     Ok(verdicts)
 }
@@ -190,9 +205,16 @@ pub fn differences(own: &[Verdict], other: &[Verdict]) -> Vec<String> {
         lines.push(format!("{} cases instead of {}", other.len(), own.len()));
     }
     for (own, other) in own.iter().zip(other).filter(|(own, other)| own != other) {
-        let answers = own.answers.iter().zip(&other.answers).find(|(own, other)| own != other);
+        let answers = own
+            .answers
+            .iter()
+            .zip(&other.answers)
+            .find(|(own, other)| own != other);
         lines.push(match answers {
-            Some((own, other)) => format!("{other_case}: {other:?} instead of {own:?}", other_case = own.asked),
+            Some((own, other)) => format!(
+                "{other_case}: {other:?} instead of {own:?}",
+                other_case = own.asked
+            ),
             None => format!("{other} instead of {own}"),
         });
         if let Some(line) = lines.last_mut() {
@@ -227,12 +249,25 @@ async fn found(target: &Target, repository: &str, tag: &str) -> Result<Session> 
         reply = read(target, manifest(first)).await?;
         value = serde_json::from_slice(&reply.body).context("not a manifest")?;
     }
-    let media_type = reply.header("content-type").context("a manifest without a type")?.to_owned();
+    let media_type = reply
+        .header("content-type")
+        .context("a manifest without a type")?
+        .to_owned();
     let image = Content::new("image", &media_type, reply.body);
-    let layers = value["layers"].as_array().context("an image without layers")?;
-    let layer = layers.iter().find(|layer| layer["size"].as_u64().is_some_and(|size| LAYER_BYTES.contains(&size)));
-    let digest = layer.context("no layer of a useful size")?["digest"].as_str().context("a layer without a digest")?;
-    let bytes = read(target, format!("/v2/{repository}/blobs/{digest}")).await?.body;
+    let layers = value["layers"]
+        .as_array()
+        .context("an image without layers")?;
+    let layer = layers.iter().find(|layer| {
+        layer["size"]
+            .as_u64()
+            .is_some_and(|size| LAYER_BYTES.contains(&size))
+    });
+    let digest = layer.context("no layer of a useful size")?["digest"]
+        .as_str()
+        .context("a layer without a digest")?;
+    let bytes = read(target, format!("/v2/{repository}/blobs/{digest}"))
+        .await?
+        .body;
     let layer = Content::new("layer", content::BLOB, bytes);
     ensure!(layer.digest == digest, "{digest} came as {}", layer.digest);
     Ok(Session {
@@ -249,7 +284,12 @@ async fn found(target: &Target, repository: &str, tag: &str) -> Result<Session> 
 
 async fn read(target: &Target, to: String) -> Result<Reply> {
     let headers = vec![("accept", pull::ACCEPTED.to_owned())];
-    let ask = Ask { method: hyper::Method::GET, to, headers, body: Sent::Nothing };
+    let ask = Ask {
+        method: hyper::Method::GET,
+        to,
+        headers,
+        body: Sent::Nothing,
+    };
     let reply = target.send(&ask).await?;
     if reply.status != 200 || reply.cut {
         bail!("{} was answered {}", ask.to, reply.status);

@@ -21,13 +21,20 @@ pub(crate) enum Inside {
     Client { order: String },
     /// The registry that counts, with the images of a layout
     #[command(hide = true)]
-    Origin { address: SocketAddr, layout: PathBuf },
+    Origin {
+        address: SocketAddr,
+        layout: PathBuf,
+    },
     /// The conformance suite
     #[command(hide = true)]
     Suite(Box<conformance::Arguments>),
     /// A client of aria2 or rqbit, which begins so many microseconds after 1970, or at once
     #[command(hide = true)]
-    Join { api: Api, torrent: PathBuf, at: Option<u64> },
+    Join {
+        api: Api,
+        torrent: PathBuf,
+        at: Option<u64>,
+    },
     /// The tracker of aria2 and rqbit
     #[command(hide = true)]
     Tracker { address: SocketAddr },
@@ -44,7 +51,10 @@ impl Inside {
             Self::Suite(arguments) => return conformance::suite(*arguments).await,
             Self::Join { api, torrent, at } => {
                 let at = at.map(|micros| UNIX_EPOCH + Duration::from_micros(micros));
-                println!("{}", serde_json::to_string(&join(api, &torrent, at).await?)?);
+                println!(
+                    "{}",
+                    serde_json::to_string(&join(api, &torrent, at).await?)?
+                );
             }
             Self::Tracker { address } => tracker::serve(address).await?,
         }

@@ -51,7 +51,11 @@ use command::{absolute, beside};
 
 /// Real clients against real agents, in network namespaces. Runs as root
 #[derive(Debug, Parser)]
-#[command(name = "lab", args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
+#[command(
+    name = "lab",
+    args_conflicts_with_subcommands = true,
+    disable_help_subcommand = true
+)]
 struct Arguments {
     /// Runs the cases whose names contain this; without it all but those on demand
     #[arg(default_value = "")]

@@ -24,15 +24,24 @@ impl Default for Backoff {
 impl Backoff {
     /// For a source that is cheaper to ask: waits that stay below `max`.
     pub(crate) fn up_to(max: Duration) -> Self {
-        Self { failures: 0, max: max.clamp(DELAY_MIN, DELAY_MAX) }
+        Self {
+            failures: 0,
+            max: max.clamp(DELAY_MIN, DELAY_MAX),
+        }
     }
 
     /// How long to wait after one more failure. `jitter`, in `0.0..1.0`, keeps a thousand agents that lost their
     /// resolver at the same moment from asking it at the same moment again; what is outside is taken as the nearest.
     pub(crate) fn failed(&mut self, jitter: f64) -> Duration {
-        let full = DELAY_MIN.saturating_mul(1u32.checked_shl(self.failures).unwrap_or(u32::MAX)).min(self.max);
+        let full = DELAY_MIN
+            .saturating_mul(1u32.checked_shl(self.failures).unwrap_or(u32::MAX))
+            .min(self.max);
         self.failures = self.failures.saturating_add(1);
-        let jitter = if jitter.is_nan() { 0.0 } else { jitter.clamp(0.0, 1.0) };
+        let jitter = if jitter.is_nan() {
+            0.0
+        } else {
+            jitter.clamp(0.0, 1.0)
+        };
         full.mul_f64(0.5 + jitter / 2.0)
     }
 
@@ -51,7 +60,10 @@ mod tests {
     fn waits_double_up_to_the_bound_and_start_again() {
         let mut backoff = Backoff::default();
         let waits: Vec<_> = (0..9).map(|_| backoff.failed(1.0).as_millis()).collect();
-        assert_eq!(waits, [250, 500, 1000, 2000, 4000, 8000, 16_000, 30_000, 30_000]);
+        assert_eq!(
+            waits,
+            [250, 500, 1000, 2000, 4000, 8000, 16_000, 30_000, 30_000]
+        );
         assert_eq!(backoff.failed(0.0), DELAY_MAX / 2);
         backoff.succeeded();
         assert_eq!(backoff.failed(1.0), DELAY_MIN);

@@ -94,7 +94,15 @@ pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Up
                 if std::mem::replace(&mut failing, !round.complete) && round.complete {
                     tracing::info!(name = query.name, "the name of the seeds is answered again");
                 }
-                if updates.send(Update { source, seeds: round.seeds, complete: round.complete }).await.is_err() {
+                if updates
+                    .send(Update {
+                        source,
+                        seeds: round.seeds,
+                        complete: round.complete,
+                    })
+                    .await
+                    .is_err()
+                {
                     return;
                 }
                 wait
@@ -118,7 +126,11 @@ pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Up
 
 /// How long to wait after an answer. One that lacks something is asked for again as after a failure, if that is sooner.
 fn next(round: &Round, backoff: &mut Backoff, jitter: f64) -> Duration {
-    let lives = if round.seeds.is_empty() { round.ttl.min(NOTHING_MAX) } else { round.ttl };
+    let lives = if round.seeds.is_empty() {
+        round.ttl.min(NOTHING_MAX)
+    } else {
+        round.ttl
+    };
     let wait = after(lives, jitter);
     if round.complete {
         backoff.succeeded();
@@ -130,7 +142,11 @@ fn next(round: &Round, backoff: &mut Backoff, jitter: f64) -> Duration {
 /// How long to wait before an answer that lives for `ttl` is asked for again. `jitter` is in `0.0..1.0`; what is outside is
 /// taken as the nearest.
 fn after(ttl: Duration, jitter: f64) -> Duration {
-    let jitter = if jitter.is_nan() { 0.0 } else { jitter.clamp(0.0, 1.0) };
+    let jitter = if jitter.is_nan() {
+        0.0
+    } else {
+        jitter.clamp(0.0, 1.0)
+    };
     ttl.clamp(WAIT_MIN, WAIT_MAX) + SPREAD.mul_f64(jitter)
 }
 

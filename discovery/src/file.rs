@@ -43,7 +43,9 @@ fn parse(text: &str) -> Parsed {
     let mut parsed = Parsed::default();
     for (at, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();
-        let line = line.trim_matches(|around: char| around.is_whitespace() || matches!(around, ',' | '\u{feff}'));
+        let line = line.trim_matches(|around: char| {
+            around.is_whitespace() || matches!(around, ',' | '\u{feff}')
+        });
         if line.is_empty() {
             continue;
         }
@@ -52,7 +54,12 @@ fn parse(text: &str) -> Parsed {
             Ok(address) => parsed.addresses.push(address),
             Err(_) => {
                 parsed.wrong += 1;
-                let quoted = || line.chars().take(QUOTED_CHARS_MAX).flat_map(char::escape_debug).collect();
+                let quoted = || {
+                    line.chars()
+                        .take(QUOTED_CHARS_MAX)
+                        .flat_map(char::escape_debug)
+                        .collect()
+                };
                 parsed.first_wrong.get_or_insert_with(|| (at + 1, quoted()));
             }
         }
@@ -65,7 +72,9 @@ pub(crate) async fn run(path: PathBuf, mut list: List) {
     // The outcome of the last look, so that only changes are said and acted on.
     let mut before = None;
     loop {
-        let now = read(&path).await.map_err(|error| (error.kind(), error.to_string()));
+        let now = read(&path)
+            .await
+            .map_err(|error| (error.kind(), error.to_string()));
         if before.as_ref() != Some(&now) {
             match &now {
                 Ok(text) => list.replace(take(&path.display(), text)).await,
@@ -87,34 +96,60 @@ pub(crate) async fn run(path: PathBuf, mut list: List) {
 
 /// The addresses of a text that is new; says what is wrong with it.
 pub(crate) fn take(from: &dyn fmt::Display, text: &str) -> Vec<Address> {
-    let Parsed { addresses, wrong, first_wrong, surplus } = parse(text);
+    let Parsed {
+        addresses,
+        wrong,
+        first_wrong,
+        surplus,
+    } = parse(text);
     if let Some((first, text)) = first_wrong {
         tracing::warn!(%from, lines = wrong, first, "in the list of seeds this is no address as in host:8002: \"{text}\"");
     }
     if surplus > 0 {
         tracing::warn!(%from, surplus, kept = SEEDS_PER_SOURCE_MAX, "too many seeds in the list");
     }
-    addresses.into_iter().collect::<BTreeSet<_>>().into_iter().collect()
+    addresses
+        .into_iter()
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 async fn read(path: &Path) -> io::Result<String> {
     // Asked before it is opened: opening a pipe would wait for somebody to write to it.
     if !tokio::fs::metadata(path).await?.is_file() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a file"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "it is not a file",
+        ));
     }
     let mut text = Vec::new();
-    tokio::fs::File::open(path).await?.take(FILE_BYTES_MAX + 1).read_to_end(&mut text).await?;
+    tokio::fs::File::open(path)
+        .await?
+        .take(FILE_BYTES_MAX + 1)
+        .read_to_end(&mut text)
+        .await?;
     if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it is larger than {FILE_BYTES_MAX} bytes")));
+        return Err(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            format!("it is larger than {FILE_BYTES_MAX} bytes"),
+        ));
     }
-    decode(&text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is no text: save it as UTF-8"))
+    decode(&text).ok_or_else(|| {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "it is no text: save it as UTF-8",
+        )
+    })
 }
 
 /// A text as editors save it: UTF-8, or UTF-16 that begins with its mark, as from PowerShell; with any ends of lines. Letters of an
 /// older code page can only stand in comments, or make their own line wrong.
 pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let (units, []) = bytes.as_chunks::<2>() else { return None };
+        let (units, []) = bytes.as_chunks::<2>() else {
+            return None;
+        };
         String::from_utf16(&units.iter().copied().map(unit).collect::<Vec<_>>()).ok()
     };
     let text = match bytes {
@@ -136,7 +171,10 @@ mod tests {
         let text = "# seeds\n10.0.0.1:8002\n\n  seed.example.org:8002  # the old one\n10.0.0.2\r\n[fd00::1]:8002\r\n";
         let parsed = parse(text);
         let texts: Vec<_> = parsed.addresses.iter().map(ToString::to_string).collect();
-        assert_eq!(texts, ["10.0.0.1:8002", "seed.example.org:8002", "[fd00::1]:8002"]);
+        assert_eq!(
+            texts,
+            ["10.0.0.1:8002", "seed.example.org:8002", "[fd00::1]:8002"]
+        );
         assert_eq!((parsed.wrong, parsed.surplus), (1, 0));
         assert_eq!(parsed.first_wrong, Some((5, "10.0.0.2".to_owned())));
         assert_eq!(parse(""), Parsed::default());
@@ -144,12 +182,25 @@ mod tests {
 
     #[test]
     fn a_file_is_read_however_it_was_saved() {
-        let expected: Vec<Address> = ["10.77.0.1:8002", "seed.example.org:8002"].map(|a| a.parse().unwrap()).into();
+        let expected: Vec<Address> = ["10.77.0.1:8002", "seed.example.org:8002"]
+            .map(|a| a.parse().unwrap())
+            .into();
         let text = "\u{feff}10.77.0.1:8002,\r\n\t seed.example.org:8002 ,\u{a0}\r\n";
-        let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-        let old =
-            [b"# B\xfcro\r".to_vec(), text.trim_start_matches('\u{feff}').replace("\r\n", "\r").into_bytes()].concat();
-        for saved in [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), old] {
+        let utf16 =
+            |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+        let old = [
+            b"# B\xfcro\r".to_vec(),
+            text.trim_start_matches('\u{feff}')
+                .replace("\r\n", "\r")
+                .into_bytes(),
+        ]
+        .concat();
+        for saved in [
+            text.as_bytes().to_vec(),
+            utf16(u16::to_le_bytes),
+            utf16(u16::to_be_bytes),
+            old,
+        ] {
             let parsed = parse(&decode(&saved).unwrap());
             assert_eq!((parsed.addresses, parsed.wrong), (expected.clone(), 0));
         }
@@ -159,17 +210,28 @@ mod tests {
 
     #[test]
     fn a_wrong_line_is_quoted_in_short_and_harmlessly() {
-        let parsed = parse(&format!("10.0.0.1:8002\n\u{1b}[2J{}\nx\n", "y".repeat(1000)));
+        let parsed = parse(&format!(
+            "10.0.0.1:8002\n\u{1b}[2J{}\nx\n",
+            "y".repeat(1000)
+        ));
         let (line, text) = parsed.first_wrong.unwrap();
         assert_eq!((line, parsed.wrong), (2, 2));
-        assert!(text.starts_with("\\u{1b}[2Jyyy") && text.len() < 80, "{text}");
+        assert!(
+            text.starts_with("\\u{1b}[2Jyyy") && text.len() < 80,
+            "{text}"
+        );
     }
 
     #[test]
     fn a_list_is_bounded() {
-        let text: String = (1..=SEEDS_PER_SOURCE_MAX + 3).map(|port| format!("10.0.0.1:{port}\n")).collect();
+        let text: String = (1..=SEEDS_PER_SOURCE_MAX + 3)
+            .map(|port| format!("10.0.0.1:{port}\n"))
+            .collect();
         let parsed = parse(&text);
-        assert_eq!((parsed.addresses.len(), parsed.surplus), (SEEDS_PER_SOURCE_MAX, 3));
+        assert_eq!(
+            (parsed.addresses.len(), parsed.surplus),
+            (SEEDS_PER_SOURCE_MAX, 3)
+        );
     }
 
     #[tokio::test]
@@ -179,10 +241,22 @@ mod tests {
         std::fs::write(&path, vec![b'#'; FILE_BYTES_MAX as usize]).unwrap();
         assert_eq!(read(&path).await.unwrap().len() as u64, FILE_BYTES_MAX);
         std::fs::write(&path, vec![b'#'; FILE_BYTES_MAX as usize + 1]).unwrap();
-        assert_eq!(read(&path).await.unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+        assert_eq!(
+            read(&path).await.unwrap_err().kind(),
+            io::ErrorKind::FileTooLarge
+        );
         std::fs::write(&path, b"\x7fELF\0").unwrap();
-        assert_eq!(read(&path).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
-        assert_eq!(read(dir.path()).await.unwrap_err().kind(), io::ErrorKind::InvalidInput);
-        assert_eq!(read(&dir.path().join("gone")).await.unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(
+            read(&path).await.unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
+        assert_eq!(
+            read(dir.path()).await.unwrap_err().kind(),
+            io::ErrorKind::InvalidInput
+        );
+        assert_eq!(
+            read(&dir.path().join("gone")).await.unwrap_err().kind(),
+            io::ErrorKind::NotFound
+        );
     }
 }

@@ -36,14 +36,25 @@ impl FromStr for Address {
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
         if let Ok(address) = text.parse::<SocketAddr>() {
-            return if address.port() == 0 { Err(AddressError::Port) } else { Ok(Self::Literal(address)) };
+            return if address.port() == 0 {
+                Err(AddressError::Port)
+            } else {
+                Ok(Self::Literal(address))
+            };
         }
         let (host, port) = text.rsplit_once(':').ok_or(AddressError::Port)?;
-        let port = port.parse().ok().filter(|port| *port != 0).ok_or(AddressError::Port)?;
+        let port = port
+            .parse()
+            .ok()
+            .filter(|port| *port != 0)
+            .ok_or(AddressError::Port)?;
         if !is_host_name(host) {
             return Err(AddressError::Host);
         }
-        Ok(Self::Name { host: host.to_ascii_lowercase(), port })
+        Ok(Self::Name {
+            host: host.to_ascii_lowercase(),
+            port,
+        })
     }
 }
 
@@ -64,10 +75,28 @@ mod tests {
     #[test]
     fn addresses_are_parsed() {
         for (text, expected) in [
-            ("10.0.0.1:8002", Ok(Address::Literal("10.0.0.1:8002".parse().unwrap()))),
-            ("[fd00::1]:8002", Ok(Address::Literal("[fd00::1]:8002".parse().unwrap()))),
-            ("Seed-1.Example.org:80", Ok(Address::Name { host: "seed-1.example.org".into(), port: 80 })),
-            ("seed.:80", Ok(Address::Name { host: "seed.".into(), port: 80 })),
+            (
+                "10.0.0.1:8002",
+                Ok(Address::Literal("10.0.0.1:8002".parse().unwrap())),
+            ),
+            (
+                "[fd00::1]:8002",
+                Ok(Address::Literal("[fd00::1]:8002".parse().unwrap())),
+            ),
+            (
+                "Seed-1.Example.org:80",
+                Ok(Address::Name {
+                    host: "seed-1.example.org".into(),
+                    port: 80,
+                }),
+            ),
+            (
+                "seed.:80",
+                Ok(Address::Name {
+                    host: "seed.".into(),
+                    port: 80,
+                }),
+            ),
             ("10.0.0.1", Err(AddressError::Port)),
             ("10.0.0.1:0", Err(AddressError::Port)),
             ("seed", Err(AddressError::Port)),

@@ -27,7 +27,12 @@ impl Index {
     pub(crate) fn new(own: impl IntoIterator<Item = SocketAddr>) -> Self {
         let own: BTreeSet<_> = own.into_iter().map(canonical).collect();
         let loopback = own.iter().any(|own| own.ip().is_loopback());
-        Self { own, loopback, sources: BTreeMap::new(), union: BTreeSet::new() }
+        Self {
+            own,
+            loopback,
+            sources: BTreeMap::new(),
+            union: BTreeSet::new(),
+        }
     }
 
     /// Replaces what `source` said before by `seeds`. Returns the new union of all sources if that changed it.
@@ -36,8 +41,11 @@ impl Index {
         source: SourceId,
         seeds: impl IntoIterator<Item = SocketAddr>,
     ) -> Option<BTreeSet<SocketAddr>> {
-        let usable: BTreeSet<_> =
-            seeds.into_iter().map(canonical).filter(|seed| reachable(seed) && self.foreign(seed)).collect();
+        let usable: BTreeSet<_> = seeds
+            .into_iter()
+            .map(canonical)
+            .filter(|seed| reachable(seed) && self.foreign(seed))
+            .collect();
         if usable.len() > SEEDS_PER_SOURCE_MAX {
             tracing::debug!(
                 source = source.0,
@@ -46,7 +54,10 @@ impl Index {
                 "more seeds than are kept"
             );
         }
-        self.sources.insert(source, usable.into_iter().take(SEEDS_PER_SOURCE_MAX).collect());
+        self.sources.insert(
+            source,
+            usable.into_iter().take(SEEDS_PER_SOURCE_MAX).collect(),
+        );
         let union: BTreeSet<_> = self.sources.values().flatten().copied().collect();
         if union == self.union {
             return None;
@@ -57,7 +68,11 @@ impl Index {
 
     /// How many addresses some of the sources say.
     pub(crate) fn found(&self, by: impl Fn(&SourceId) -> bool) -> usize {
-        let said = self.sources.iter().filter(|(source, _)| by(source)).flat_map(|(_, seeds)| seeds);
+        let said = self
+            .sources
+            .iter()
+            .filter(|(source, _)| by(source))
+            .flat_map(|(_, seeds)| seeds);
         said.collect::<BTreeSet<_>>().len()
     }
 
@@ -76,7 +91,10 @@ fn canonical(mut address: SocketAddr) -> SocketAddr {
 /// Whether anybody can answer there. Dialling 0.0.0.0 would reach this very host.
 fn reachable(address: &SocketAddr) -> bool {
     let broadcast = matches!(address.ip(), IpAddr::V4(ip) if ip.is_broadcast());
-    address.port() != 0 && !address.ip().is_unspecified() && !address.ip().is_multicast() && !broadcast
+    address.port() != 0
+        && !address.ip().is_unspecified()
+        && !address.ip().is_multicast()
+        && !broadcast
 }
 
 #[cfg(test)]
@@ -91,16 +109,25 @@ mod tests {
         let (a, b) = (SourceId(0), SourceId(1));
         let mut index = Index::new([]);
         assert_eq!(index.apply(a, []), None);
-        assert_eq!(index.apply(a, seeds(&["10.0.0.1:8002"])), Some(seeds(&["10.0.0.1:8002"])));
+        assert_eq!(
+            index.apply(a, seeds(&["10.0.0.1:8002"])),
+            Some(seeds(&["10.0.0.1:8002"]))
+        );
         assert_eq!(index.apply(b, seeds(&["10.0.0.1:8002"])), None);
         assert_eq!(index.apply(a, []), None, "the other source still says so");
-        assert_eq!(index.apply(b, seeds(&["10.0.0.2:8002"])), Some(seeds(&["10.0.0.2:8002"])));
+        assert_eq!(
+            index.apply(b, seeds(&["10.0.0.2:8002"])),
+            Some(seeds(&["10.0.0.2:8002"]))
+        );
         assert_eq!(index.union, seeds(&["10.0.0.2:8002"]));
     }
 
     #[test]
     fn own_and_impossible_addresses_never_count() {
-        let own = ["10.0.0.1:8002".parse().unwrap(), "[fd00::1]:8002".parse().unwrap()];
+        let own = [
+            "10.0.0.1:8002".parse().unwrap(),
+            "[fd00::1]:8002".parse().unwrap(),
+        ];
         let mut index = Index::new(own);
         let said = seeds(&[
             "10.0.0.1:8002",
@@ -114,12 +141,20 @@ mod tests {
         ]);
         assert_eq!(index.apply(SourceId(0), said), None);
         // Another port of the same host is another agent.
-        assert_eq!(index.apply(SourceId(0), seeds(&["10.0.0.1:8003"])), Some(seeds(&["10.0.0.1:8003"])));
+        assert_eq!(
+            index.apply(SourceId(0), seeds(&["10.0.0.1:8003"])),
+            Some(seeds(&["10.0.0.1:8003"]))
+        );
     }
 
     #[test]
     fn loopback_counts_for_agents_on_loopback_only() {
-        let said = ["127.0.0.1:8002", "[::1]:8002", "[::ffff:127.0.0.1]:8003", "127.0.0.9:8002"];
+        let said = [
+            "127.0.0.1:8002",
+            "[::1]:8002",
+            "[::ffff:127.0.0.1]:8003",
+            "127.0.0.9:8002",
+        ];
         let mut index = Index::new(["10.0.0.1:8002".parse().unwrap()]);
         assert_eq!(index.apply(SourceId(0), seeds(&said)), None);
         let mut index = Index::new(["127.0.0.1:8002".parse().unwrap()]);
@@ -131,7 +166,10 @@ mod tests {
     fn a_source_is_bounded() {
         let mut index = Index::new([]);
         let many = (1..2000u16).map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
-        assert_eq!(index.apply(SourceId(0), many).unwrap().len(), SEEDS_PER_SOURCE_MAX);
+        assert_eq!(
+            index.apply(SourceId(0), many).unwrap().len(),
+            SEEDS_PER_SOURCE_MAX
+        );
     }
 
     proptest! {

@@ -65,7 +65,9 @@ impl Query {
     pub(crate) fn describe(&self) -> String {
         match &self.what {
             Watched::Service { namespace, service } => {
-                let namespace = namespace.as_deref().map_or(String::new(), |namespace| format!("{namespace}/"));
+                let namespace = namespace
+                    .as_deref()
+                    .map_or(String::new(), |namespace| format!("{namespace}/"));
                 format!("the endpoints of the Kubernetes service {namespace}{service}")
             }
             Watched::Nodes => "the nodes of Kubernetes".to_owned(),
@@ -91,9 +93,16 @@ pub enum Watched {
 pub const PORT_NAME: &str = "gossip";
 
 /// Follows the objects, closely until `joined`. Ends when nobody listens.
-pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Update>, joined: watch::Receiver<bool>) {
+pub(crate) async fn run(
+    source: SourceId,
+    query: Query,
+    updates: mpsc::Sender<Update>,
+    joined: watch::Receiver<bool>,
+) {
     match query.what {
-        Watched::Service { .. } => follow::run::<EndpointSlice>(query, source, updates, joined).await,
+        Watched::Service { .. } => {
+            follow::run::<EndpointSlice>(query, source, updates, joined).await
+        }
         Watched::Nodes => follow::run::<Node>(query, source, updates, joined).await,
     }
 }
@@ -105,25 +114,41 @@ trait Seeds: Object {
 
 impl Seeds for EndpointSlice {
     fn seeds(&self, port: u16) -> BTreeSet<SocketAddr> {
-        let named = self.ports.iter().flatten().find(|port| port.name.as_deref() == Some(PORT_NAME));
-        let named = named.and_then(|named| named.port).and_then(|port| u16::try_from(port).ok());
+        let named = self
+            .ports
+            .iter()
+            .flatten()
+            .find(|port| port.name.as_deref() == Some(PORT_NAME));
+        let named = named
+            .and_then(|named| named.port)
+            .and_then(|port| u16::try_from(port).ok());
         let port = named.unwrap_or(port);
         let leaving = |endpoint: &&Endpoint| {
             let conditions = endpoint.conditions.as_ref();
             conditions.is_some_and(|is| is.serving == Some(false) && is.terminating == Some(true))
         };
-        let staying = self.endpoints.iter().flatten().filter(|endpoint| !leaving(endpoint));
+        let staying = self
+            .endpoints
+            .iter()
+            .flatten()
+            .filter(|endpoint| !leaving(endpoint));
         // A slice of type FQDN has names here, which are none of ours.
-        let ips = staying.flat_map(|endpoint| &endpoint.addresses).filter_map(|text| text.parse::<IpAddr>().ok());
+        let ips = staying
+            .flat_map(|endpoint| &endpoint.addresses)
+            .filter_map(|text| text.parse::<IpAddr>().ok());
         ips.map(|ip| SocketAddr::new(ip, port)).collect()
     }
 }
 
 impl Seeds for Node {
     fn seeds(&self, port: u16) -> BTreeSet<SocketAddr> {
-        let addresses = self.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        let ips =
-            addresses.filter(|address| address.kind == "InternalIP").filter_map(|address| address.address.parse().ok());
+        let addresses = self
+            .status
+            .iter()
+            .flat_map(|status| status.addresses.iter().flatten());
+        let ips = addresses
+            .filter(|address| address.kind == "InternalIP")
+            .filter_map(|address| address.address.parse().ok());
         ips.map(|ip: IpAddr| SocketAddr::new(ip, port)).collect()
     }
 }
@@ -138,14 +163,23 @@ struct Server<K> {
 
 impl<K: Seeds> Server<K> {
     fn new(query: Query) -> Self {
-        Self { query, client: None, kind: std::marker::PhantomData }
+        Self {
+            query,
+            client: None,
+            kind: std::marker::PhantomData,
+        }
     }
 
     /// A page of the list of all objects.
     async fn page(&mut self, token: Option<String>) -> Result<ObjectList<K>, Failure> {
         let (client, request, label_selector) = self.request().await?;
         // Without a version, which is the newest state: the answer honours the limit, unlike one from the server's cache.
-        let list = ListParams { label_selector, continue_token: token, ..Default::default() }.limit(PAGE_OBJECTS);
+        let list = ListParams {
+            label_selector,
+            continue_token: token,
+            ..Default::default()
+        }
+        .limit(PAGE_OBJECTS);
         body(send(&client, request.list(&list)).await?, PAGE_BYTES_MAX).await
     }
 
@@ -153,7 +187,11 @@ impl<K: Seeds> Server<K> {
     async fn watch(&mut self, version: &str, lives: Duration) -> Result<Body, Failure> {
         let (client, request, label_selector) = self.request().await?;
         let seconds = u32::try_from(lives.as_secs()).unwrap_or(u32::MAX);
-        let watch = WatchParams { label_selector, ..Default::default() }.timeout(seconds);
+        let watch = WatchParams {
+            label_selector,
+            ..Default::default()
+        }
+        .timeout(seconds);
         send(&client, request.watch(&watch, version)).await
     }
 
@@ -161,12 +199,18 @@ impl<K: Seeds> Server<K> {
     async fn request(&mut self) -> Result<(Client, Request, Option<String>), Failure> {
         let client = match &self.client {
             Some(client) => client.clone(),
-            None => self.client.insert(connect(self.query.kubeconfig.as_deref()).await?).clone(),
+            None => self
+                .client
+                .insert(connect(self.query.kubeconfig.as_deref()).await?)
+                .clone(),
         };
         let (path, label) = match &self.query.what {
             Watched::Service { namespace, service } => {
                 let namespace = namespace.as_deref().unwrap_or(client.default_namespace());
-                (K::Kind::url_path(&(), Some(namespace)), Some(format!("{SERVICE_LABEL}={service}")))
+                (
+                    K::Kind::url_path(&(), Some(namespace)),
+                    Some(format!("{SERVICE_LABEL}={service}")),
+                )
             }
             Watched::Nodes => (K::Kind::url_path(&(), None), None),
         };
@@ -181,7 +225,9 @@ async fn connect(kubeconfig: Option<&Path>) -> Result<Client, Failure> {
         Some(path) => {
             let read = Kubeconfig::read_from(path).map_err(|error| unusable(&error))?;
             let options = KubeConfigOptions::default();
-            Config::from_custom_kubeconfig(read, &options).await.map_err(|error| unusable(&error))?
+            Config::from_custom_kubeconfig(read, &options)
+                .await
+                .map_err(|error| unusable(&error))?
         }
         None => Config::infer().await.map_err(|error| unusable(&error))?,
     };
@@ -206,9 +252,15 @@ async fn send(
     }
     let code = response.status().as_u16();
     let pause = response.headers().get(http::header::RETRY_AFTER);
-    let pause = pause.and_then(|value| value.to_str().ok()?.trim().parse().ok()).map(Duration::from_secs);
-    let body = Limited::new(response.into_body(), STATUS_BYTES_MAX).collect().await;
-    let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+    let pause = pause
+        .and_then(|value| value.to_str().ok()?.trim().parse().ok())
+        .map(Duration::from_secs);
+    let body = Limited::new(response.into_body(), STATUS_BYTES_MAX)
+        .collect()
+        .await;
+    let body = body
+        .map(http_body_util::Collected::to_bytes)
+        .unwrap_or_default();
     // Not all that answer are API servers: the code alone must do where there is no status.
     let status = serde_json::from_slice::<Status>(&body).unwrap_or_default();
     Err(refusal(code, &status, pause))
@@ -217,18 +269,28 @@ async fn send(
 /// Reads what an answer of a bounded length says.
 async fn body<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Result<T, Failure> {
     let body = Limited::new(body, bytes_max).collect().await;
-    let body = body.map_err(|error| Failure::Broken(chain(&*error)))?.to_bytes();
+    let body = body
+        .map_err(|error| Failure::Broken(chain(&*error)))?
+        .to_bytes();
     serde_json::from_slice(&body).map_err(|error| Failure::Malformed(error.to_string()))
 }
 
 /// What a refusal means. The code of the HTTP answer, or of an event that says that the watch is over.
 fn refusal(code: u16, status: &Status, pause: Option<Duration>) -> Failure {
-    let message = if status.message.is_empty() { status.reason.clone() } else { status.message.clone() };
+    let message = if status.message.is_empty() {
+        status.reason.clone()
+    } else {
+        status.message.clone()
+    };
     match code {
         410 => Failure::Expired,
         _ if matches!(status.reason.as_str(), "Expired" | "Gone") => Failure::Expired,
         401 | 403 => Failure::Forbidden { code, message },
-        _ => Failure::Refused { code, message, pause },
+        _ => Failure::Refused {
+            code,
+            message,
+            pause,
+        },
     }
 }
 

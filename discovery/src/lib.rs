@@ -77,15 +77,27 @@ const NAMED_MAX: usize = 4;
 impl Source {
     /// Whether it is there to find somebody: not what a former run knew, nor a list that is empty on purpose.
     fn is_to_find(&self) -> bool {
-        !matches!(self, Self::Remembered { .. }) && *self != Self::Fixed { addresses: Vec::new() }
+        !matches!(self, Self::Remembered { .. })
+            && *self
+                != Self::Fixed {
+                    addresses: Vec::new(),
+                }
     }
 
     /// What is asked and whom, for a person who wants to know why nothing comes of it.
     fn describe(&self) -> String {
         match self {
             Self::Fixed { addresses } | Self::Remembered { addresses } => {
-                let named: Vec<_> = addresses.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-                let more = if addresses.len() > NAMED_MAX { ", ..." } else { "" };
+                let named: Vec<_> = addresses
+                    .iter()
+                    .take(NAMED_MAX)
+                    .map(ToString::to_string)
+                    .collect();
+                let more = if addresses.len() > NAMED_MAX {
+                    ", ..."
+                } else {
+                    ""
+                };
                 format!("the list {}{more}", named.join(", "))
             }
             Self::File { path } => format!("the file {}", path.display()),
@@ -131,8 +143,14 @@ impl Discovery {
         let (updates_tx, updates) = mpsc::channel(UPDATES_QUEUED_MAX);
         let mut tasks = JoinSet::new();
         let waiting: BTreeSet<SourceId> = (0..sources.len()).map(SourceId).collect();
-        let (silent, aside) = waiting.iter().copied().partition(|id| sources[id.0].is_to_find());
-        let (findings_tx, findings) = watch::channel(Findings { silent, ..Findings::default() });
+        let (silent, aside) = waiting
+            .iter()
+            .copied()
+            .partition(|id| sources[id.0].is_to_find());
+        let (findings_tx, findings) = watch::channel(Findings {
+            silent,
+            ..Findings::default()
+        });
         let link = Seeds {
             addresses: seeds.clone(),
             findings: Some(findings),
@@ -149,10 +167,16 @@ impl Discovery {
                 Source::File { path } => tasks.spawn(file::run(path, List::new(id, updates))),
                 Source::Web { url } => tasks.spawn(web::run(url, List::new(id, updates))),
                 Source::Dns(query) => tasks.spawn(dns::run(id, query, updates)),
-                Source::Kubernetes(query) => tasks.spawn(kubernetes::run(id, query, updates, link.joined.subscribe())),
+                Source::Kubernetes(query) => {
+                    tasks.spawn(kubernetes::run(id, query, updates, link.joined.subscribe()))
+                }
             };
         }
-        let everywhere = own.iter().filter(|own| own.ip().is_unspecified()).map(SocketAddr::port).collect();
+        let everywhere = own
+            .iter()
+            .filter(|own| own.ip().is_unspecified())
+            .map(SocketAddr::port)
+            .collect();
         let collector = Collector {
             index: Index::new(own),
             everywhere,
@@ -163,7 +187,12 @@ impl Discovery {
             first_round: first_round_tx,
         };
         tasks.spawn(collector.run(updates));
-        Self { seeds, first_round, link, tasks }
+        Self {
+            seeds,
+            first_round,
+            link,
+            tasks,
+        }
     }
 
     /// Stops all tasks and waits for them.
@@ -203,7 +232,8 @@ impl Collector {
             }
             if self.waiting.is_empty() {
                 // After the seeds, so that who waits for the round finds them there.
-                self.first_round.send_if_modified(|over| !std::mem::replace(over, true));
+                self.first_round
+                    .send_if_modified(|over| !std::mem::replace(over, true));
             }
         }
     }
@@ -218,11 +248,16 @@ impl Collector {
         let union = self.index.apply(update.source, seeds);
         let found = self.index.found(|source| !self.aside.contains(source));
         let news = self.findings.send_if_modified(|findings| {
-            let moved =
-                if silent { findings.silent.insert(update.source) } else { findings.silent.remove(&update.source) };
+            let moved = if silent {
+                findings.silent.insert(update.source)
+            } else {
+                findings.silent.remove(&update.source)
+            };
             let known = findings.own.len();
             findings.own.extend(own);
-            std::mem::replace(&mut findings.found, found) != found || moved || findings.own.len() != known
+            std::mem::replace(&mut findings.found, found) != found
+                || moved
+                || findings.own.len() != known
         });
         match union {
             Some(union) => {
@@ -245,7 +280,10 @@ fn drop_own(seeds: &mut BTreeSet<SocketAddr>, ports: &BTreeSet<u16>) -> Vec<Sock
         return Vec::new();
     }
     let looked_at = seeds.iter().take(LOOKED_AT_MAX);
-    let own: Vec<_> = looked_at.filter(|seed| ports.contains(&seed.port()) && is_here(**seed)).copied().collect();
+    let own: Vec<_> = looked_at
+        .filter(|seed| ports.contains(&seed.port()) && is_here(**seed))
+        .copied()
+        .collect();
     seeds.retain(|seed| !own.contains(seed));
     own
 }
@@ -259,7 +297,9 @@ fn is_here(seed: SocketAddr) -> bool {
 /// An error with its causes, each thing said once: libraries repeat some of them.
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
-    for cause in std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string) {
+    for cause in
+        std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string)
+    {
         if !text.contains(&cause) {
             text = format!("{text}: {cause}");
         }

@@ -74,14 +74,22 @@ impl List {
         loop {
             if !self.names.is_empty() && self.look_up_at <= Instant::now() {
                 let complete = self.look_up().await;
-                let wait = if complete { REFRESH } else { self.backoff.failed(rand::random()) };
+                let wait = if complete {
+                    REFRESH
+                } else {
+                    self.backoff.failed(rand::random())
+                };
                 if complete {
                     self.backoff.succeeded();
                 }
                 self.look_up_at = Instant::now() + wait;
                 self.report(complete).await;
             }
-            let next = if self.names.is_empty() { end } else { end.min(self.look_up_at) };
+            let next = if self.names.is_empty() {
+                end
+            } else {
+                end.min(self.look_up_at)
+            };
             tokio::select! {
                 () = sleep_until(next) => {}
                 () = self.updates.closed() => return false,
@@ -93,14 +101,22 @@ impl List {
     }
 
     async fn report(&self, complete: bool) {
-        let update = Update { source: self.source, seeds: self.seeds(), complete };
+        let update = Update {
+            source: self.source,
+            seeds: self.seeds(),
+            complete,
+        };
         // That nobody listens any more is noticed at rest.
         let _ = self.updates.send(update).await;
     }
 
     /// All addresses that are known.
     fn seeds(&self) -> BTreeSet<SocketAddr> {
-        self.literals.iter().chain(self.resolved.values().flatten()).copied().collect()
+        self.literals
+            .iter()
+            .chain(self.resolved.values().flatten())
+            .copied()
+            .collect()
     }
 
     /// Looks all names up, side by side. Returns whether every one was found.
@@ -108,7 +124,11 @@ impl List {
         let mut lookups = JoinSet::new();
         for name in self.names.iter().cloned() {
             lookups.spawn(async move {
-                let found = tokio::time::timeout(LOOKUP_MAX, tokio::net::lookup_host((name.0.as_str(), name.1))).await;
+                let found = tokio::time::timeout(
+                    LOOKUP_MAX,
+                    tokio::net::lookup_host((name.0.as_str(), name.1)),
+                )
+                .await;
                 let found = found.map(|found| found.map(Iterator::collect::<Vec<_>>));
                 (name, found)
             });
@@ -148,8 +168,15 @@ mod tests {
         assert!(!list.look_up().await);
         assert_eq!(list.resolved[&gone], [before]);
         assert_eq!(list.resolved[&found], ["127.0.0.3:8002".parse().unwrap()]);
-        list.replace(vec!["gone.invalid:8002".parse().unwrap(), "10.0.0.1:8002".parse().unwrap()]).await;
-        assert_eq!(list.seeds(), BTreeSet::from([before, "10.0.0.1:8002".parse().unwrap()]));
+        list.replace(vec![
+            "gone.invalid:8002".parse().unwrap(),
+            "10.0.0.1:8002".parse().unwrap(),
+        ])
+        .await;
+        assert_eq!(
+            list.seeds(),
+            BTreeSet::from([before, "10.0.0.1:8002".parse().unwrap()])
+        );
         list.replace(Vec::new()).await;
         assert_eq!(list.seeds(), BTreeSet::new());
     }

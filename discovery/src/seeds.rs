@@ -51,27 +51,40 @@ impl Seeds {
     /// Every address that was named, this node's own ones first.
     #[must_use]
     pub fn named(&self) -> Vec<SocketAddr> {
-        let own = self.findings.as_ref().map(|findings| findings.borrow().own.clone());
+        let own = self
+            .findings
+            .as_ref()
+            .map(|findings| findings.borrow().own.clone());
         own.into_iter().flatten().chain(self.addresses()).collect()
     }
 
     /// How many addresses the configured sources have found, whatever a former run remembers.
     #[must_use]
     pub fn found(&self) -> usize {
-        self.findings.as_ref().map_or_else(|| self.addresses.borrow().len(), |findings| findings.borrow().found)
+        self.findings.as_ref().map_or_else(
+            || self.addresses.borrow().len(),
+            |findings| findings.borrow().found,
+        )
     }
 
     /// The configured sources that give no address, each with what it asks and whom.
     #[must_use]
     pub fn silent(&self) -> Vec<String> {
-        let Some(findings) = &self.findings else { return Vec::new() };
+        let Some(findings) = &self.findings else {
+            return Vec::new();
+        };
         let silent = findings.borrow().silent.clone();
-        silent.into_iter().filter_map(|id| self.sources.get(id.0)).map(Source::describe).collect()
+        silent
+            .into_iter()
+            .filter_map(|id| self.sources.get(id.0))
+            .map(Source::describe)
+            .collect()
     }
 
     /// Tells the sources whether a member has answered: then some of them need not be followed so closely.
     pub fn set_joined(&self, joined: bool) {
-        self.joined.send_if_modified(|before| std::mem::replace(before, joined) != joined);
+        self.joined
+            .send_if_modified(|before| std::mem::replace(before, joined) != joined);
     }
 }
 
@@ -83,6 +96,11 @@ impl From<&Discovery> for Seeds {
 
 impl From<watch::Receiver<BTreeSet<SocketAddr>>> for Seeds {
     fn from(addresses: watch::Receiver<BTreeSet<SocketAddr>>) -> Self {
-        Self { addresses, findings: None, sources: Arc::new([]), joined: watch::Sender::new(false) }
+        Self {
+            addresses,
+            findings: None,
+            sources: Arc::new([]),
+            joined: watch::Sender::new(false),
+        }
     }
 }

@@ -19,17 +19,30 @@ pub(crate) fn seeds(list: &[&str]) -> BTreeSet<SocketAddr> {
 }
 
 /// Waits until the seeds are these; gives the time that it took.
-pub(crate) async fn until(now: &mut watch::Receiver<BTreeSet<SocketAddr>>, expected: &[&str]) -> Duration {
+pub(crate) async fn until(
+    now: &mut watch::Receiver<BTreeSet<SocketAddr>>,
+    expected: &[&str],
+) -> Duration {
     let (started, expected) = (Instant::now(), seeds(expected));
-    let waited = tokio::time::timeout(DEADLINE, now.wait_for(|now| *now == expected)).await.map(|found| found.is_ok());
-    assert_eq!(waited, Ok(true), "expected {expected:?}, have {:?}", *now.borrow());
+    let waited = tokio::time::timeout(DEADLINE, now.wait_for(|now| *now == expected))
+        .await
+        .map(|found| found.is_ok());
+    assert_eq!(
+        waited,
+        Ok(true),
+        "expected {expected:?}, have {:?}",
+        *now.borrow()
+    );
     started.elapsed()
 }
 
 /// Waits until the first round is over.
 pub(crate) async fn first_round(discovery: &Discovery) {
     let mut over = discovery.first_round.clone();
-    tokio::time::timeout(DEADLINE, over.wait_for(|over| *over)).await.unwrap().unwrap();
+    tokio::time::timeout(DEADLINE, over.wait_for(|over| *over))
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 /// Waits for a condition on what a server was asked.

@@ -6,7 +6,12 @@ use super::*;
 use crate::testing::{DEADLINE, first_round, seeds, until};
 
 fn fixed(addresses: &[&str]) -> Source {
-    Source::Fixed { addresses: addresses.iter().map(|address| address.parse().unwrap()).collect() }
+    Source::Fixed {
+        addresses: addresses
+            .iter()
+            .map(|address| address.parse().unwrap())
+            .collect(),
+    }
 }
 
 /// An address on loopback that no test speaks of: with it, others on loopback count.
@@ -25,21 +30,34 @@ async fn without_sources_the_first_round_is_over_at_once() {
 
 #[tokio::test]
 async fn literals_of_all_sources_are_seeds_and_own_ones_are_not() {
-    let sources = vec![fixed(&["10.0.0.1:8002", "10.0.0.2:8002"]), fixed(&["[fd00::3]:8002"]), fixed(&[])];
+    let sources = vec![
+        fixed(&["10.0.0.1:8002", "10.0.0.2:8002"]),
+        fixed(&["[fd00::3]:8002"]),
+        fixed(&[]),
+    ];
     let discovery = Discovery::start(sources, vec!["10.0.0.1:8002".parse().unwrap()]);
     first_round(&discovery).await;
-    assert_eq!(*discovery.seeds.borrow(), seeds(&["10.0.0.2:8002", "[fd00::3]:8002"]));
+    assert_eq!(
+        *discovery.seeds.borrow(),
+        seeds(&["10.0.0.2:8002", "[fd00::3]:8002"])
+    );
     discovery.shutdown().await;
 }
 
 #[tokio::test]
 async fn an_agent_that_listens_everywhere_is_not_its_own_seed() {
     // Loopback is the only address that every host has; the second entry lets it count at all.
-    let own = vec!["0.0.0.0:8002".parse().unwrap(), "127.0.0.1:9".parse().unwrap()];
+    let own = vec![
+        "0.0.0.0:8002".parse().unwrap(),
+        "127.0.0.1:9".parse().unwrap(),
+    ];
     let said = fixed(&["127.0.0.1:8002", "127.0.0.1:8003", "192.0.2.1:8002"]);
     let discovery = Discovery::start(vec![said], own);
     first_round(&discovery).await;
-    assert_eq!(*discovery.seeds.borrow(), seeds(&["127.0.0.1:8003", "192.0.2.1:8002"]));
+    assert_eq!(
+        *discovery.seeds.borrow(),
+        seeds(&["127.0.0.1:8003", "192.0.2.1:8002"])
+    );
     discovery.shutdown().await;
 }
 
@@ -47,8 +65,15 @@ async fn an_agent_that_listens_everywhere_is_not_its_own_seed() {
 async fn names_are_looked_up() {
     let discovery = Discovery::start(vec![fixed(&["localhost:8002", "10.0.0.2:8002"])], local());
     let mut updates = discovery.seeds.clone();
-    let local = |set: &BTreeSet<SocketAddr>| set.iter().any(|seed| seed.ip().is_loopback() && seed.port() == 8002);
-    let found = tokio::time::timeout(DEADLINE, updates.wait_for(local)).await.unwrap().unwrap().clone();
+    let local = |set: &BTreeSet<SocketAddr>| {
+        set.iter()
+            .any(|seed| seed.ip().is_loopback() && seed.port() == 8002)
+    };
+    let found = tokio::time::timeout(DEADLINE, updates.wait_for(local))
+        .await
+        .unwrap()
+        .unwrap()
+        .clone();
     assert!(found.contains(&"10.0.0.2:8002".parse().unwrap()));
     first_round(&discovery).await;
     discovery.shutdown().await;
@@ -57,9 +82,15 @@ async fn names_are_looked_up() {
 #[tokio::test]
 async fn a_name_that_does_not_resolve_holds_up_neither_the_others_nor_the_first_round_for_long() {
     let started = Instant::now();
-    let discovery = Discovery::start(vec![fixed(&["10.0.0.2:8002", "nowhere.invalid:8002"])], Vec::new());
+    let discovery = Discovery::start(
+        vec![fixed(&["10.0.0.2:8002", "nowhere.invalid:8002"])],
+        Vec::new(),
+    );
     let mut updates = discovery.seeds.clone();
-    tokio::time::timeout(DEADLINE, updates.wait_for(|set| !set.is_empty())).await.unwrap().unwrap();
+    tokio::time::timeout(DEADLINE, updates.wait_for(|set| !set.is_empty()))
+        .await
+        .unwrap()
+        .unwrap();
     assert!(!*discovery.first_round.borrow());
     first_round(&discovery).await;
     assert!(started.elapsed() >= FIRST_ROUND_PATIENCE);
@@ -68,35 +99,77 @@ async fn a_name_that_does_not_resolve_holds_up_neither_the_others_nor_the_first_
 
 #[tokio::test]
 async fn what_is_remembered_is_a_seed_and_nothing_that_was_found() {
-    let remembered = Source::Remembered { addresses: vec!["10.0.0.2:8002".parse().unwrap()] };
+    let remembered = Source::Remembered {
+        addresses: vec!["10.0.0.2:8002".parse().unwrap()],
+    };
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("peers");
-    let sources = vec![Source::File { path: path.clone() }, remembered, fixed(&["10.0.0.1:8002"])];
+    let sources = vec![
+        Source::File { path: path.clone() },
+        remembered,
+        fixed(&["10.0.0.1:8002"]),
+    ];
     let discovery = Discovery::start(sources, vec!["10.0.0.1:8002".parse().unwrap()]);
     let mut link = Seeds::from(&discovery);
     first_round(&discovery).await;
     assert_eq!(link.take(), seeds(&["10.0.0.2:8002"]));
     // The list names this node, which may be the first one; the file names nobody.
-    assert_eq!((link.found(), link.silent()), (0, vec![format!("the file {}", path.display())]));
+    assert_eq!(
+        (link.found(), link.silent()),
+        (0, vec![format!("the file {}", path.display())])
+    );
     // Found as well, it counts, and whoever follows the seeds is told although they are the same.
     std::fs::write(&path, "10.0.0.2:8002").unwrap();
-    assert!(tokio::time::timeout(DEADLINE, link.changed()).await.unwrap());
-    assert_eq!((link.take(), link.found(), link.silent()), (seeds(&["10.0.0.2:8002"]), 1, Vec::new()));
+    assert!(
+        tokio::time::timeout(DEADLINE, link.changed())
+            .await
+            .unwrap()
+    );
+    assert_eq!(
+        (link.take(), link.found(), link.silent()),
+        (seeds(&["10.0.0.2:8002"]), 1, Vec::new())
+    );
     discovery.shutdown().await;
 }
 
 #[test]
 fn a_source_says_what_it_asks_and_whom() {
     let dns = |servers: &[&str]| {
-        let servers = servers.iter().map(|server| server.parse().unwrap()).collect();
-        Source::Dns(dns::Query { name: "darter.kube-system.svc.cluster.local".to_owned(), port: 8002, servers })
+        let servers = servers
+            .iter()
+            .map(|server| server.parse().unwrap())
+            .collect();
+        Source::Dns(dns::Query {
+            name: "darter.kube-system.svc.cluster.local".to_owned(),
+            port: 8002,
+            servers,
+        })
     };
     let name = "the name darter.kube-system.svc.cluster.local (asked of";
-    assert_eq!(dns(&["10.96.0.10:53"]).describe(), format!("{name} the resolver 10.96.0.10:53)"));
-    assert!(dns(&[]).describe().starts_with(&format!("{name} this host's resolver")), "{}", dns(&[]).describe());
-    let what = kubernetes::Watched::Service { namespace: Some("a".to_owned()), service: "b".to_owned() };
-    let kubernetes = Source::Kubernetes(kubernetes::Query { what, port: 1, kubeconfig: None });
-    assert_eq!(kubernetes.describe(), "the endpoints of the Kubernetes service a/b");
+    assert_eq!(
+        dns(&["10.96.0.10:53"]).describe(),
+        format!("{name} the resolver 10.96.0.10:53)")
+    );
+    assert!(
+        dns(&[])
+            .describe()
+            .starts_with(&format!("{name} this host's resolver")),
+        "{}",
+        dns(&[]).describe()
+    );
+    let what = kubernetes::Watched::Service {
+        namespace: Some("a".to_owned()),
+        service: "b".to_owned(),
+    };
+    let kubernetes = Source::Kubernetes(kubernetes::Query {
+        what,
+        port: 1,
+        kubeconfig: None,
+    });
+    assert_eq!(
+        kubernetes.describe(),
+        "the endpoints of the Kubernetes service a/b"
+    );
     let many = ["a:1", "b:1", "c:1", "d:1", "e:1"];
     assert_eq!(fixed(&many).describe(), "the list a:1, b:1, c:1, d:1, ...");
 }
@@ -105,7 +178,9 @@ fn a_source_says_what_it_asks_and_whom() {
 async fn shutdown_ends_the_tasks() {
     let discovery = Discovery::start(vec![fixed(&["localhost:8002"])], local());
     let mut updates = discovery.seeds.clone();
-    tokio::time::timeout(DEADLINE, discovery.shutdown()).await.unwrap();
+    tokio::time::timeout(DEADLINE, discovery.shutdown())
+        .await
+        .unwrap();
     // The sender went with the task that held it.
     let ended = async { while updates.changed().await.is_ok() {} };
     tokio::time::timeout(DEADLINE, ended).await.unwrap();
@@ -115,7 +190,10 @@ async fn shutdown_ends_the_tasks() {
 async fn a_file_is_read_again_when_it_changes_and_may_be_missing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("peers");
-    let sources = vec![Source::File { path: path.clone() }, fixed(&["10.0.0.9:8002"])];
+    let sources = vec![
+        Source::File { path: path.clone() },
+        fixed(&["10.0.0.9:8002"]),
+    ];
     let discovery = Discovery::start(sources, Vec::new());
     let mut seeds = discovery.seeds.clone();
     // No file is an answer: nothing is waited for.
@@ -145,9 +223,13 @@ async fn names_in_a_file_are_looked_up() {
     let discovery = Discovery::start(vec![Source::File { path }], local());
     let mut updates = discovery.seeds.clone();
     let both = |set: &BTreeSet<SocketAddr>| {
-        set.iter().any(|seed| seed.ip().is_loopback()) && set.contains(&"10.0.0.1:8002".parse().unwrap())
+        set.iter().any(|seed| seed.ip().is_loopback())
+            && set.contains(&"10.0.0.1:8002".parse().unwrap())
     };
-    tokio::time::timeout(DEADLINE, updates.wait_for(both)).await.unwrap().unwrap();
+    tokio::time::timeout(DEADLINE, updates.wait_for(both))
+        .await
+        .unwrap()
+        .unwrap();
     first_round(&discovery).await;
     discovery.shutdown().await;
 }
@@ -157,19 +239,38 @@ async fn an_agent_is_useful_while_every_source_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let nowhere = dir.path().join("nowhere");
     // A port that nobody listens at.
-    let closed = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let closed = std::net::UdpSocket::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
     let what = kubernetes::Watched::Nodes;
     let sources = vec![
-        Source::File { path: nowhere.clone() },
-        Source::Dns(dns::Query { name: "a.b".to_owned(), port: 8002, servers: vec![closed] }),
-        Source::Kubernetes(kubernetes::Query { what, port: 8002, kubeconfig: Some(nowhere) }),
+        Source::File {
+            path: nowhere.clone(),
+        },
+        Source::Dns(dns::Query {
+            name: "a.b".to_owned(),
+            port: 8002,
+            servers: vec![closed],
+        }),
+        Source::Kubernetes(kubernetes::Query {
+            what,
+            port: 8002,
+            kubeconfig: Some(nowhere),
+        }),
         fixed(&["nowhere.invalid:8002"]),
     ];
     let started = Instant::now();
     let discovery = Discovery::start(sources, Vec::new());
     first_round(&discovery).await;
     // The patience, and a busy machine's delay.
-    assert!(started.elapsed() < FIRST_ROUND_PATIENCE + Duration::from_secs(2), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < FIRST_ROUND_PATIENCE + Duration::from_secs(2),
+        "{:?}",
+        started.elapsed()
+    );
     assert!(discovery.seeds.borrow().is_empty());
-    tokio::time::timeout(Duration::from_secs(2), discovery.shutdown()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(2), discovery.shutdown())
+        .await
+        .unwrap();
 }

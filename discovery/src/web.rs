@@ -26,7 +26,11 @@ pub(crate) async fn run(url: Uri, mut list: List) {
     let mut before = None;
     loop {
         let now = ask(&url).await;
-        let wait = if now.is_ok() { REFRESH } else { backoff.failed(rand::random()) };
+        let wait = if now.is_ok() {
+            REFRESH
+        } else {
+            backoff.failed(rand::random())
+        };
         if before.as_ref() != Some(&now) {
             match &now {
                 Ok(text) => {
@@ -48,27 +52,42 @@ pub(crate) async fn run(url: Uri, mut list: List) {
 
 async fn ask(url: &Uri) -> Result<String, String> {
     let answer = async {
-        let request = Request::get(url).body(Empty::new()).map_err(|error| error.to_string())?;
-        let response = client()?.request(request).await.map_err(|error| chain(&error))?;
+        let request = Request::get(url)
+            .body(Empty::new())
+            .map_err(|error| error.to_string())?;
+        let response = client()?
+            .request(request)
+            .await
+            .map_err(|error| chain(&error))?;
         if response.status() != StatusCode::OK {
             return Err(format!("it answers {}", response.status()));
         }
-        let body = Limited::new(response.into_body(), FILE_BYTES_MAX as usize).collect().await;
-        let body =
-            body.map_err(|error| format!("its answer broke off or is larger than {FILE_BYTES_MAX} bytes: {error}"))?;
+        let body = Limited::new(response.into_body(), FILE_BYTES_MAX as usize)
+            .collect()
+            .await;
+        let body = body.map_err(|error| {
+            format!("its answer broke off or is larger than {FILE_BYTES_MAX} bytes: {error}")
+        })?;
         let text = decode(&body.to_bytes()).ok_or("its answer is no text")?;
         // An array is a list with other marks.
-        Ok(serde_json::from_str::<Vec<String>>(&text).map_or(text, |addresses| addresses.join("\n")))
+        Ok(serde_json::from_str::<Vec<String>>(&text)
+            .map_or(text, |addresses| addresses.join("\n")))
     };
-    tokio::time::timeout(ANSWER_TIMEOUT, answer).await.unwrap_or_else(|_| Err("it does not answer in time".to_owned()))
+    tokio::time::timeout(ANSWER_TIMEOUT, answer)
+        .await
+        .unwrap_or_else(|_| Err("it does not answer in time".to_owned()))
 }
 
 /// Made for each question: they are rare, and what the system trusts may have changed.
 fn client() -> Result<Web, String> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let trusting = HttpsConnectorBuilder::new().with_provider_and_native_roots(provider);
-    let trusting = trusting.map_err(|error| format!("the system's certificate authorities cannot be read: {error}"))?;
-    Ok(Client::builder(TokioExecutor::new()).build(trusting.https_or_http().enable_http1().build()))
+    let trusting = trusting
+        .map_err(|error| format!("the system's certificate authorities cannot be read: {error}"))?;
+    Ok(
+        Client::builder(TokioExecutor::new())
+            .build(trusting.https_or_http().enable_http1().build()),
+    )
 }
 
 #[cfg(test)]
@@ -98,8 +117,9 @@ mod tests {
                     let (status, text) = says.lock().unwrap().clone();
                     async move { Response::builder().status(status).body(text) }
                 });
-                let _ =
-                    hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+                let _ = hyper::server::conn::http1::Builder::new()
+                    .serve_connection(TokioIo::new(stream), service)
+                    .await;
             }
         });
         address
@@ -108,19 +128,33 @@ mod tests {
     #[tokio::test]
     async fn the_list_is_followed_and_stays_while_the_server_is_down() {
         let says = Arc::new(Mutex::new((503, "10.0.0.9:8002".to_owned())));
-        let url: Uri =
-            format!("http://{}/peers?region=eu&availabilityZone=a", serve(says.clone()).await).parse().unwrap();
+        let url: Uri = format!(
+            "http://{}/peers?region=eu&availabilityZone=a",
+            serve(says.clone()).await
+        )
+        .parse()
+        .unwrap();
         let (updates, mut heard) = mpsc::channel(1);
         let follower = tokio::spawn(run(url.clone(), List::new(SourceId(3), updates)));
-        assert_eq!(ask(&url).await, Err("it answers 503 Service Unavailable".to_owned()));
+        assert_eq!(
+            ask(&url).await,
+            Err("it answers 503 Service Unavailable".to_owned())
+        );
         *says.lock().unwrap() = (200, "[\"10.0.0.1:8002\", \"[fd00::1]:8002\"]".to_owned());
         let update = heard.recv().await.unwrap();
         let expected = ["10.0.0.1:8002", "[fd00::1]:8002"].map(|seed| seed.parse().unwrap());
-        assert_eq!((update.source, update.seeds, update.complete), (SourceId(3), BTreeSet::from(expected), true));
+        assert_eq!(
+            (update.source, update.seeds, update.complete),
+            (SourceId(3), BTreeSet::from(expected), true)
+        );
         *says.lock().unwrap() = (200, "# two lines\n10.0.0.2:8002\n".to_owned());
         assert_eq!(ask(&url).await.unwrap(), "# two lines\n10.0.0.2:8002\n");
         *says.lock().unwrap() = (200, "#".repeat(FILE_BYTES_MAX as usize + 1));
-        assert!(ask(&url).await.is_err_and(|error| error.contains("larger than")));
+        assert!(
+            ask(&url)
+                .await
+                .is_err_and(|error| error.contains("larger than"))
+        );
         drop(heard);
         follower.await.unwrap();
     }

@@ -23,27 +23,51 @@ const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\nr
 
 /// Whose file is there already, and whether the agent is written into it.
 const FILES: [(Runtime, &str, bool); 8] = [
-    (Runtime::Containerd, "etc/containerd/certs.d/registry.example.org/hosts.toml", true),
-    (Runtime::Containerd, "etc/containerd/certs.d/_default/hosts.toml", false),
+    (
+        Runtime::Containerd,
+        "etc/containerd/certs.d/registry.example.org/hosts.toml",
+        true,
+    ),
+    (
+        Runtime::Containerd,
+        "etc/containerd/certs.d/_default/hosts.toml",
+        false,
+    ),
     (Runtime::Containerd, "etc/containerd/config.toml", false),
     (Runtime::Containerd, "etc/rancher/k3s/registries.yaml", true),
     (Runtime::Crio, "etc/containers/registries.conf", false),
-    (Runtime::Docker, "etc/docker/certs.d/registry.example.org/hosts.toml", false),
+    (
+        Runtime::Docker,
+        "etc/docker/certs.d/registry.example.org/hosts.toml",
+        false,
+    ),
     (Runtime::Docker, "etc/docker/daemon.json", false),
-    (Runtime::Docker, "etc/systemd/system/docker.service.d/proxy.conf", false),
+    (
+        Runtime::Docker,
+        "etc/systemd/system/docker.service.d/proxy.conf",
+        false,
+    ),
 ];
 
 /// The agent's CA, certificate and key.
 static CA: LazyLock<[String; 2]> = LazyLock::new(|| {
     let folder = folder();
     let hosts = vec![REGISTRY.parse().unwrap()];
-    gen_ca(&GenCaArgs { out: folder.path().to_owned(), hosts, days: 1, overwrite: false }).unwrap();
+    gen_ca(&GenCaArgs {
+        out: folder.path().to_owned(),
+        hosts,
+        days: 1,
+        overwrite: false,
+    })
+    .unwrap();
     [CERT_FILE, KEY_FILE].map(|name| fs::read_to_string(folder.path().join(name)).unwrap())
 });
 
 /// A byte that says which file it is, and what it says.
 pub(crate) fn check(input: &[u8]) {
-    let Some((&which, text)) = input.split_first() else { return };
+    let Some((&which, text)) = input.split_first() else {
+        return;
+    };
     let (runtime, path, is_edited) = FILES[usize::from(which) % FILES.len()];
     let (agent, root) = (folder(), folder());
     let path = root.path().join(path);
@@ -53,17 +77,27 @@ pub(crate) fn check(input: &[u8]) {
 
     let args = args(runtime, agent.path(), root.path());
     if configure(&args).is_err() {
-        assert_eq!(everything(root.path()), before, "refused, and yet something was written");
+        assert_eq!(
+            everything(root.path()),
+            before,
+            "refused, and yet something was written"
+        );
         return;
     }
     let after = everything(root.path());
     if is_edited {
-        let (was, is) = (str::from_utf8(text).unwrap(), fs::read_to_string(&path).unwrap());
+        let (was, is) = (
+            str::from_utf8(text).unwrap(),
+            fs::read_to_string(&path).unwrap(),
+        );
         // Spaces between words of TOML may go.
         let words = |line: &str| line.split_whitespace().collect::<String>();
         let mut lines = is.lines().map(words);
-        let lost =
-            was.lines().map(words).filter(|line| !line.is_empty()).find(|line| !lines.any(|other| other == *line));
+        let lost = was
+            .lines()
+            .map(words)
+            .filter(|line| !line.is_empty())
+            .find(|line| !lines.any(|other| other == *line));
         assert_eq!(lost, None, "is missing in\n{is}");
     }
     configure(&args).unwrap();
@@ -73,8 +107,12 @@ pub(crate) fn check(input: &[u8]) {
 }
 
 fn configure(args: &NodeConfigureArgs) -> Result<(), String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    runtime.block_on(node::configure(args)).map_err(|error| format!("{error:#}"))
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
+    runtime
+        .block_on(node::configure(args))
+        .map_err(|error| format!("{error:#}"))
 }
 
 fn args(runtime: Runtime, agent: &Path, root: &Path) -> NodeConfigureArgs {
@@ -82,7 +120,9 @@ fn args(runtime: Runtime, agent: &Path, root: &Path) -> NodeConfigureArgs {
     fs::write(&cert, &CA[0]).unwrap();
     fs::write(&key, &CA[1]).unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
-    let text = CONFIG.replace("CERT", &cert.display().to_string()).replace("KEY", &key.display().to_string());
+    let text = CONFIG
+        .replace("CERT", &cert.display().to_string())
+        .replace("KEY", &key.display().to_string());
     fs::write(&config, text).unwrap();
     NodeConfigureArgs {
         runtime,
@@ -100,7 +140,9 @@ fn args(runtime: Runtime, agent: &Path, root: &Path) -> NodeConfigureArgs {
 }
 
 fn folder() -> TempDir {
-    tempfile::tempdir_in(MEMORY).or_else(|_| tempfile::tempdir()).unwrap()
+    tempfile::tempdir_in(MEMORY)
+        .or_else(|_| tempfile::tempdir())
+        .unwrap()
 }
 
 /// Every file with what it says and its permissions, and every folder.
@@ -123,16 +165,15 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let own = "server = 'registry.example.org'\nca = 'own.crt' # one\n[host.'http://127.0.0.1:65001']\ncapabilities = ['pull']\n";
     let plain = "[host]\n[host.'registry.example.org:443']\nclient = [['a.pem', 'a.key'], 'b.pem']\n[host.c]";
     let containerd = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = '/opt/a:/opt/b'\n";
-    let mirrors = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors.x]\nendpoint = []\n";
+    let mirrors =
+        "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors.x]\nendpoint = []\n";
     let k3s = "mirrors:\n    # theirs\n    quay.io:\n        endpoint: [https://quay.io]\nconfigs:\n  a.example: {tls: {ca_file: /a}}\n";
     let endpoints = "mirrors:\n  'registry.example.org':\n    endpoint:\n    # itself\n    - https://a.example # last\n    rewrite: {a: b}\n";
     let all = "mirrors:\n  \"*\":\n    endpoint: [\"https://a.example\"]\n";
     let crio = "unqualified-search-registries = []\n[[registry]]\nprefix = \"registry.example.org\"\nlocation = \"a.example/hub\"\n\
                 [[registry.mirror]]\nlocation = \"127.0.0.1:65001\"\n";
-    let daemon =
-        r#"{"features": {"containerd-snapshotter": true}, "live-restore": true, "proxies": {"http-proxy": "x"}}"#;
-    let unit =
-        "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\" \\\n 'C=d'\nEnvironmentFile=-/etc/default/docker\n";
+    let daemon = r#"{"features": {"containerd-snapshotter": true}, "live-restore": true, "proxies": {"http-proxy": "x"}}"#;
+    let unit = "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\" \\\n 'C=d'\nEnvironmentFile=-/etc/default/docker\n";
     let files: [(u8, &[&str]); 8] = [
         (0, &[hosts, own, plain, "", "# nothing\n"]),
         (1, &[hosts, own, plain]),
@@ -144,7 +185,10 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         (7, &[unit]),
     ];
     let of = |(which, texts): (u8, &[&str])| -> Vec<Vec<u8>> {
-        texts.iter().map(|text| [&[which], text.as_bytes()].concat()).collect()
+        texts
+            .iter()
+            .map(|text| [&[which], text.as_bytes()].concat())
+            .collect()
     };
     files.into_iter().flat_map(of).collect()
 }

@@ -8,13 +8,14 @@ use darter_swarm::node::{Message, Node, Output};
 use darter_swarm::tags::{Accepts, TagId, TagNews};
 use darter_swarm::tuning::Tuning;
 use darter_swarm::wire::{
-    Call, Command, CommandReply, HomeNews, LineFrame, Offer, Open, PieceReply, Reply, SessionFrame, TurnReply,
+    Call, Command, CommandReply, HomeNews, LineFrame, Offer, Open, PieceReply, Reply, SessionFrame,
+    TurnReply,
 };
 use darter_tracker::{
-    Added, Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseId, LeaseState, Mark, NodeId, Pause,
-    PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, PieceSource, PullPieceRequest, PullPieceResponse,
-    RegisterRequest, RegisterResponse, RegistryTag, ReportPieceRequest, ReportPieceResponse, ServiceDownRequest,
-    Signer, TaskId,
+    Added, Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseId, LeaseState,
+    Mark, NodeId, Pause, PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, PieceSource,
+    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, RegistryTag,
+    ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, Signer, TaskId,
 };
 use darter_transport::FRAME_BYTES_MAX;
 use serde::Serialize;
@@ -28,7 +29,9 @@ pub(crate) fn check(input: &[u8]) {
     let mut listener = Listener::new();
     let mut rest = input;
     for _ in 0..FRAMES_MAX {
-        let Some((&[kind, l0, l1, l2, l3], bytes)) = rest.split_first_chunk() else { return };
+        let Some((&[kind, l0, l1, l2, l3], bytes)) = rest.split_first_chunk() else {
+            return;
+        };
         let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         let (body, left) = bytes.split_at(length.min(bytes.len()).min(FRAME_BYTES_MAX));
         listener.hear(kind, body);
@@ -57,8 +60,18 @@ impl Listener {
     fn new() -> Self {
         let now = Instant::now();
         let mut node = Node::new(peer(0), Tuning::DEFAULT, 1);
-        node.begin((task(), geometry()), Bitmap::new(geometry().pieces()), [peer(1), peer(2)], 1, now);
-        let mut listener = Self { node, now, asked: 0 };
+        node.begin(
+            (task(), geometry()),
+            Bitmap::new(geometry().pieces()),
+            [peer(1), peer(2)],
+            1,
+            now,
+        );
+        let mut listener = Self {
+            node,
+            now,
+            asked: 0,
+        };
         listener.settle();
         listener
     }
@@ -114,12 +127,16 @@ impl Listener {
     /// Whatever it answers fits into a frame.
     fn settle(&mut self) {
         while let Some(output) = self.node.poll_output() {
-            let Output::Send { message, .. } = output else { continue };
+            let Output::Send { message, .. } = output else {
+                continue;
+            };
             self.asked = message.awaited().unwrap_or(self.asked);
             let fits = match message {
                 Message::Call(_, call) => framed(&Open::Call(*call)),
                 Message::Reply(_, reply) => framed(&*reply),
-                Message::Offer(_, offer) | Message::Offered(_, offer) => framed(&Open::Session(*offer)),
+                Message::Offer(_, offer) | Message::Offered(_, offer) => {
+                    framed(&Open::Session(*offer))
+                }
                 _ => continue,
             };
             assert!(fits.is_some(), "an answer is too long");
@@ -140,7 +157,13 @@ fn geometry() -> Geometry {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let (task, run) = (task(), PieceRange { first: PieceIndex(3), count: 5 });
+    let (task, run) = (
+        task(),
+        PieceRange {
+            first: PieceIndex(3),
+            count: 5,
+        },
+    );
     let some = || {
         let mut have = Bitmap::new(geometry().pieces());
         run.iter().for_each(|piece| _ = have.insert(piece));
@@ -148,9 +171,20 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     };
     let mut marked = vec![run];
     Mark::Only.put(&mut marked);
-    let pause = Added(Some(Pause { registry: RegistryTag(9), left: Duration::from_secs(3) }));
-    let lease = Lease { id: LeaseId(1), pieces: run, lapse: Duration::from_secs(2) };
-    let (geometry, tag, lapse) = (geometry(), TagId::new("https://r:443", "a", "b"), Duration::from_secs(1));
+    let pause = Added(Some(Pause {
+        registry: RegistryTag(9),
+        left: Duration::from_secs(3),
+    }));
+    let lease = Lease {
+        id: LeaseId(1),
+        pieces: run,
+        lapse: Duration::from_secs(2),
+    };
+    let (geometry, tag, lapse) = (
+        geometry(),
+        TagId::new("https://r:443", "a", "b"),
+        Duration::from_secs(1),
+    );
     let news = HomeNews {
         task,
         geometry,
@@ -159,8 +193,11 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         members: vec![peer(2)],
         others: vec![(peer(3), Bitmap::new(geometry.pieces()))],
     };
-    let register =
-        RegisterRequest { moved: true, runs: vec![run], ..RegisterRequest::new(task, Some(geometry), some()) };
+    let register = RegisterRequest {
+        moved: true,
+        runs: vec![run],
+        ..RegisterRequest::new(task, Some(geometry), some())
+    };
     let pull = PullPieceRequest {
         task,
         have: some(),
@@ -169,8 +206,19 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         can_fetch: true,
         registry: Added(Some(RegistryTag(9))),
     };
-    let report = ReportPieceRequest { task, lease: Some(lease.id), pieces: vec![run], release: true, pause };
-    let blame = ClientErrorRequest { task, peer: peer(2), pieces: vec![run], kind: ErrorKind::Mismatch };
+    let report = ReportPieceRequest {
+        task,
+        lease: Some(lease.id),
+        pieces: vec![run],
+        release: true,
+        pause,
+    };
+    let blame = ClientErrorRequest {
+        task,
+        peer: peer(2),
+        pieces: vec![run],
+        kind: ErrorKind::Mismatch,
+    };
     let calls = [
         Call::Register(register),
         Call::Register(RegisterRequest::new(task, Some(geometry), None)),
@@ -179,8 +227,15 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Call::ReportError(blame),
         Call::ServiceDown(ServiceDownRequest { task }),
         Call::Compare(news.clone()),
-        Call::AskTag { tag, accepts: Accepts::new(["c/d"]), fresh: lapse },
-        Call::TellTag { tag, news: TagNews::Forget },
+        Call::AskTag {
+            tag,
+            accepts: Accepts::new(["c/d"]),
+            fresh: lapse,
+        },
+        Call::TellTag {
+            tag,
+            news: TagNews::Forget,
+        },
     ];
     let neighbours = vec![peer(2), peer(3)];
     let registered = RegisterResponse {
@@ -193,23 +248,55 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let replies = [
         Reply::Registered(registered),
         Reply::Pulled(PullPieceResponse::Lease(lease)),
-        Reply::Pulled(PullPieceResponse::Pieces(vec![PieceSource { node: peer(2), pieces: run }])),
-        Reply::Pulled(PullPieceResponse::Wait { retry_after: lapse, neighbours, paused: pause }),
+        Reply::Pulled(PullPieceResponse::Pieces(vec![PieceSource {
+            node: peer(2),
+            pieces: run,
+        }])),
+        Reply::Pulled(PullPieceResponse::Wait {
+            retry_after: lapse,
+            neighbours,
+            paused: pause,
+        }),
         Reply::Pulled(PullPieceResponse::Finish { geometry }),
-        Reply::Reported(ReportPieceResponse { lease: LeaseState::Held, advertise: false }),
+        Reply::Reported(ReportPieceResponse {
+            lease: LeaseState::Held,
+            advertise: false,
+        }),
         Reply::Compared(Some(news)),
     ];
-    let offer = Offer { task, geometry: Some(geometry), have: some(), home: None };
-    let signer = Signer { public_key: [1; 32], epoch: 1, tag: [2; 16] };
+    let offer = Offer {
+        task,
+        geometry: Some(geometry),
+        have: some(),
+        home: None,
+    };
+    let signer = Signer {
+        public_key: [1; 32],
+        epoch: 1,
+        tag: [2; 16],
+    };
     let proof = PieceProof::new(PieceDigest::of(b"x"), signer, &[3; 64]);
-    let turn = TurnReply::Turn { ticket: 200, rather: Added(Some(PieceIndex(3))) };
+    let turn = TurnReply::Turn {
+        ticket: 200,
+        rather: Added(Some(PieceIndex(3))),
+    };
 
-    let mut seeds: Vec<Vec<u8>> = calls.into_iter().map(|call| said(0, &Open::Call(call))).collect();
+    let mut seeds: Vec<Vec<u8>> = calls
+        .into_iter()
+        .map(|call| said(0, &Open::Call(call)))
+        .collect();
     seeds.extend(replies.iter().map(|reply| said(1, reply)));
     seeds.extend([
         said(0, &Open::Session(offer.clone())),
         said(0, &Open::Ask { task, holds: 3 }),
-        said(0, &Open::Piece { task, piece: PieceIndex(3), ticket: 7 }),
+        said(
+            0,
+            &Open::Piece {
+                task,
+                piece: PieceIndex(3),
+                ticket: 7,
+            },
+        ),
         said(0, &Open::Command(Command::Fetch { task, length: 5 })),
         said(2, &SessionFrame::Offer(offer)),
         said(2, &SessionFrame::Have(vec![run])),
@@ -220,7 +307,10 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         said(0x1f, &()),
     ]);
     let conversation = seeds.concat();
-    let from_others = seeds.iter().flat_map(|seed| [&[seed[0] | 0x10], &seed[1..]].concat()).collect();
+    let from_others = seeds
+        .iter()
+        .flat_map(|seed| [&[seed[0] | 0x10], &seed[1..]].concat())
+        .collect();
     seeds.extend([conversation, from_others]);
     seeds
 }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darter_swarm::identity::{ClusterKeys, NodeKey};
-use darter_swarm::membership::seal::{DATAGRAM_BYTES_MAX, Opener, Outcome, PLAINTEXT_BYTES_MAX, Sealer};
+use darter_swarm::membership::seal::{
+    DATAGRAM_BYTES_MAX, Opener, Outcome, PLAINTEXT_BYTES_MAX, Sealer,
+};
 use darter_swarm::membership::{Member, Membership};
 use darter_tracker::{Digest, EventBody, Geometry, PieceSize, Role, TaskId};
 use rand::SeedableRng as _;
@@ -22,18 +24,29 @@ const WORDS_MAX: usize = 8;
 pub(crate) fn check(input: &[u8]) {
     let mut now = Instant::now();
     let (mut member, mut other) = (member(1), Speaker::new(2));
-    assert!(member.handle_datagram(address(3), input, now).is_err(), "a stranger is heard");
+    assert!(
+        member.handle_datagram(address(3), input, now).is_err(),
+        "a stranger is heard"
+    );
     assert_eq!(member.poll_transmit(), None, "a stranger is answered");
     other.introduce(&mut member, now);
     let mut rest = input;
     for _ in 0..WORDS_MAX {
-        let Some((length, words)) = rest.split_first_chunk() else { break };
-        let (word, left) =
-            words.split_at(usize::from(u16::from_le_bytes(*length)).min(words.len()).min(PLAINTEXT_BYTES_MAX));
+        let Some((length, words)) = rest.split_first_chunk() else {
+            break;
+        };
+        let (word, left) = words.split_at(
+            usize::from(u16::from_le_bytes(*length))
+                .min(words.len())
+                .min(PLAINTEXT_BYTES_MAX),
+        );
         let sealed = other.sealer.seal(word).unwrap();
         let mut forged = sealed.clone();
         *forged.last_mut().unwrap() ^= 1;
-        assert!(member.handle_datagram(address(2), &forged, now).is_err(), "a forgery is heard");
+        assert!(
+            member.handle_datagram(address(2), &forged, now).is_err(),
+            "a forgery is heard"
+        );
         let _ = member.handle_datagram(address(2), &sealed, now);
         look(&mut member);
         now += Duration::from_millis(100);
@@ -52,10 +65,18 @@ pub(crate) fn check(input: &[u8]) {
 fn look(member: &mut Membership) {
     while let Some((to, datagram)) = member.poll_transmit() {
         assert!(datagram.len() <= DATAGRAM_BYTES_MAX);
-        assert!(!to.ip().is_unspecified() && !to.ip().is_multicast() && to.port() != 0, "{to} is nobody");
+        assert!(
+            !to.ip().is_unspecified() && !to.ip().is_multicast() && to.port() != 0,
+            "{to} is nobody"
+        );
     }
     while member.poll_event().is_some() {}
-    assert!(member.members().iter().all(|(id, other)| *id == other.id && *id != member.me().id));
+    assert!(
+        member
+            .members()
+            .iter()
+            .all(|(id, other)| *id == other.id && *id != member.me().id)
+    );
 }
 
 fn keys() -> Arc<ClusterKeys> {
@@ -68,8 +89,18 @@ fn address(number: u8) -> SocketAddr {
 
 fn member(number: u8) -> Membership {
     let node = Arc::new(NodeKey::new(&keys(), &[number; 32], 1_000_000).unwrap());
-    let (gossip, peer) = (address(number), SocketAddr::from(([10, 0, 0, number], 15001)));
-    let me = Member { id: node.id(), gossip, peer, epoch: 1_000_000, role: Role::Node, zone: 0 };
+    let (gossip, peer) = (
+        address(number),
+        SocketAddr::from(([10, 0, 0, number], 15001)),
+    );
+    let me = Member {
+        id: node.id(),
+        gossip,
+        peer,
+        epoch: 1_000_000,
+        role: Role::Node,
+        zone: 0,
+    };
     Membership::new(me, keys(), node, StdRng::seed_from_u64(u64::from(number))).unwrap()
 }
 
@@ -84,7 +115,12 @@ struct Speaker {
 impl Speaker {
     fn new(number: u8) -> Self {
         let sealer = Sealer::new(&keys(), [number; 16]).unwrap();
-        Self { number, sealer, opener: Opener::new(keys()), rng: StdRng::seed_from_u64(u64::from(number)) }
+        Self {
+            number,
+            sealer,
+            opener: Opener::new(keys()),
+            rng: StdRng::seed_from_u64(u64::from(number)),
+        }
     }
 
     /// Proves to a member that this is no recording.
@@ -92,7 +128,10 @@ impl Speaker {
         let hello = self.sealer.seal(b"").unwrap();
         let _ = member.handle_datagram(address(self.number), &hello, now);
         while let Some((_, challenge)) = member.poll_transmit() {
-            if let Outcome::Reply(answer) = self.opener.handle(now, &challenge, &mut self.sealer, &mut self.rng) {
+            if let Outcome::Reply(answer) =
+                self.opener
+                    .handle(now, &challenge, &mut self.sealer, &mut self.rng)
+            {
                 let _ = member.handle_datagram(address(self.number), &answer, now);
             }
         }
@@ -100,7 +139,10 @@ impl Speaker {
 
     /// What a member has said to anybody. It is asked to prove itself where that is needed.
     fn overhear(&mut self, member: &mut Membership, datagram: &[u8], now: Instant) -> Vec<Vec<u8>> {
-        match self.opener.handle(now, datagram, &mut self.sealer, &mut self.rng) {
+        match self
+            .opener
+            .handle(now, datagram, &mut self.sealer, &mut self.rng)
+        {
             Outcome::Deliver(words) => words,
             Outcome::Reply(challenge) => {
                 let _ = member.handle_datagram(address(self.number), &challenge, now);
@@ -149,7 +191,13 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     // Words of one kind and length differ in numbers alone.
     let mut kinds = BTreeSet::new();
     said.retain(|word| kinds.insert((word.first().copied(), word.len())));
-    let words: Vec<Vec<u8>> =
-        said.iter().map(|word| [&(word.len() as u16).to_le_bytes(), &word[..]].concat()).collect();
-    words.iter().cloned().chain(words.chunks(4).map(<[_]>::concat)).collect()
+    let words: Vec<Vec<u8>> = said
+        .iter()
+        .map(|word| [&(word.len() as u16).to_le_bytes(), &word[..]].concat())
+        .collect();
+    words
+        .iter()
+        .cloned()
+        .chain(words.chunks(4).map(<[_]>::concat))
+        .collect()
 }

@@ -10,13 +10,28 @@ const INDEX: &str = "http://h/pool/a%20b/";
 pub(crate) fn check(input: &[u8]) {
     let index: Url = INDEX.parse().unwrap();
     for (url, path) in links(&index, &String::from_utf8_lossy(input)) {
-        assert!(url.as_str().len() > INDEX.len() && url.as_str().starts_with(INDEX), "{url}");
+        assert!(
+            url.as_str().len() > INDEX.len() && url.as_str().starts_with(INDEX),
+            "{url}"
+        );
         assert!(url.query().is_none() && url.fragment().is_none(), "{url}");
-        let names = path.components().filter(|part| matches!(part, Component::Normal(_))).count();
-        assert!(names > 1 && names == path.components().count() && path.starts_with("in"), "{path:?}");
-        assert!(!path.to_string_lossy().contains(char::is_control), "{path:?}");
+        let names = path
+            .components()
+            .filter(|part| matches!(part, Component::Normal(_)))
+            .count();
+        assert!(
+            names > 1 && names == path.components().count() && path.starts_with("in"),
+            "{path:?}"
+        );
+        assert!(
+            !path.to_string_lossy().contains(char::is_control),
+            "{path:?}"
+        );
         // Links are found again as they are.
-        let again = links(&index, &format!("<a href=\"{}\">", url.as_str().replace('&', "&amp;")));
+        let again = links(
+            &index,
+            &format!("<a href=\"{}\">", url.as_str().replace('&', "&amp;")),
+        );
         assert_eq!(again, [(url, path)]);
     }
 }

@@ -6,14 +6,20 @@ use crate::parsers::{journal, read_journal};
 
 /// Bytes of a journal, as they are on the disk.
 pub(crate) fn check(input: &[u8]) {
-    let Some((geometry, pieces, length_max)) = read_journal(&task(), input) else { return };
+    let Some((geometry, pieces, length_max)) = read_journal(&task(), input) else {
+        return;
+    };
     let at = |number: usize| {
         let (header, whole) = (journal(&task(), &geometry, &[]).len(), length_max as usize);
         header + number * ((whole - header) / geometry.pieces() as usize)
     };
     assert!(input.starts_with(&journal(&task(), &geometry, &[])));
     for (piece, proof) in pieces {
-        assert!(geometry.contains(piece), "{piece:?} of {}", geometry.pieces());
+        assert!(
+            geometry.contains(piece),
+            "{piece:?} of {}",
+            geometry.pieces()
+        );
         // The record stands where the piece's place is, and says this and nothing else.
         let alone = journal(&task(), &geometry, &vec![proof; piece.0 as usize + 1]);
         let (from, to) = (at(piece.0 as usize), at(piece.0 as usize + 1));
@@ -27,12 +33,20 @@ fn task() -> TaskId {
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let proof = |seed: u8| {
-        let signer = Signer { public_key: [seed; 32], epoch: u64::from(seed) << 40, tag: [seed ^ 1; 16] };
+        let signer = Signer {
+            public_key: [seed; 32],
+            epoch: u64::from(seed) << 40,
+            tag: [seed ^ 1; 16],
+        };
         PieceProof::new(PieceDigest::of(&[seed]), signer, &[seed ^ 2; 64])
     };
     let size = PieceSize::new(PieceSize::MIN_BYTES).unwrap();
     let cut = |length: u64| Geometry::new(length, size).unwrap();
     let (short, long) = (cut(4 * 4096 - 1), cut(1 << 28));
     let proofs: Vec<PieceProof> = (0..4).map(proof).collect();
-    vec![journal(&task(), &short, &proofs), journal(&task(), &long, &proofs[..2]), journal(&task(), &short, &[])]
+    vec![
+        journal(&task(), &short, &proofs),
+        journal(&task(), &long, &proofs[..2]),
+        journal(&task(), &short, &[]),
+    ]
 }

@@ -32,18 +32,66 @@ pub struct Target {
 
 /// All of them.
 pub static TARGETS: [Target; 9] = [
-    Target { name: "gossip", check: gossip::check, seeds: gossip::seeds, mutations: 10_000 },
-    Target { name: "frames", check: frames::check, seeds: frames::seeds, mutations: 10_000 },
-    Target { name: "http", check: requests::check, seeds: requests::seeds, mutations: 10_000 },
-    Target { name: "ranges", check: ranges::check, seeds: ranges::seeds, mutations: 10_000 },
-    Target { name: "names", check: names::check, seeds: names::seeds, mutations: 10_000 },
-    Target { name: "manifest", check: manifest::check, seeds: manifest::seeds, mutations: 10_000 },
-    Target { name: "index", check: index::check, seeds: index::seeds, mutations: 10_000 },
-    Target { name: "journal", check: journal::check, seeds: journal::seeds, mutations: 10_000 },
-    Target { name: "configure", check: configure::check, seeds: configure::seeds, mutations: 1_000 },
+    Target {
+        name: "gossip",
+        check: gossip::check,
+        seeds: gossip::seeds,
+        mutations: 10_000,
+    },
+    Target {
+        name: "frames",
+        check: frames::check,
+        seeds: frames::seeds,
+        mutations: 10_000,
+    },
+    Target {
+        name: "http",
+        check: requests::check,
+        seeds: requests::seeds,
+        mutations: 10_000,
+    },
+    Target {
+        name: "ranges",
+        check: ranges::check,
+        seeds: ranges::seeds,
+        mutations: 10_000,
+    },
+    Target {
+        name: "names",
+        check: names::check,
+        seeds: names::seeds,
+        mutations: 10_000,
+    },
+    Target {
+        name: "manifest",
+        check: manifest::check,
+        seeds: manifest::seeds,
+        mutations: 10_000,
+    },
+    Target {
+        name: "index",
+        check: index::check,
+        seeds: index::seeds,
+        mutations: 10_000,
+    },
+    Target {
+        name: "journal",
+        check: journal::check,
+        seeds: journal::seeds,
+        mutations: 10_000,
+    },
+    Target {
+        name: "configure",
+        check: configure::check,
+        seeds: configure::seeds,
+        mutations: 1_000,
+    },
 ];
 
 /// Texts as inputs.
 fn texts<T: AsRef<str>>(texts: impl IntoIterator<Item = T>) -> Vec<Vec<u8>> {
-    texts.into_iter().map(|text| text.as_ref().as_bytes().to_vec()).collect()
+    texts
+        .into_iter()
+        .map(|text| text.as_ref().as_bytes().to_vec())
+        .collect()
 }

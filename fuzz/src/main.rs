@@ -19,23 +19,43 @@ fn main() -> ExitCode {
         [] => TARGETS.to_vec(),
         [name, mutations] => {
             let wanted = TARGETS.into_iter().filter(|target| target.name == name);
-            wanted.filter_map(|target| Some(Target { mutations: mutations.parse().ok()?, ..target })).collect()
+            wanted
+                .filter_map(|target| {
+                    Some(Target {
+                        mutations: mutations.parse().ok()?,
+                        ..target
+                    })
+                })
+                .collect()
         }
         _ => Vec::new(),
     };
     if targets.is_empty() {
-        eprintln!("usage: darter-fuzz [TARGET MUTATIONS], of {}", TARGETS.map(|target| target.name).join(", "));
+        eprintln!(
+            "usage: darter-fuzz [TARGET MUTATIONS], of {}",
+            TARGETS.map(|target| target.name).join(", ")
+        );
         return ExitCode::FAILURE;
     }
     // All at once: the longest decides.
-    let run = |target: Target| Builder::new().name(target.name.to_owned()).spawn(move || replay(&target));
+    let run = |target: Target| {
+        Builder::new()
+            .name(target.name.to_owned())
+            .spawn(move || replay(&target))
+    };
     let runs: Vec<_> = targets.into_iter().map(run).collect();
     // A target's seeds may fail as well, which its thread has said then.
     let told: Vec<_> = runs.into_iter().map(|run| run.ok()?.join().ok()).collect();
     // Last, behind all that the targets print.
-    told.iter().flatten().for_each(|(line, _)| eprintln!("{line}"));
+    told.iter()
+        .flatten()
+        .for_each(|(line, _)| eprintln!("{line}"));
     let is_good = told.iter().all(|told| matches!(told, Some((_, true))));
-    if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if is_good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// What to say of a target, and whether everything holds. The first input that fails ends it.
@@ -44,10 +64,20 @@ fn replay(target: &Target) -> (String, bool) {
     let mutations = (0..target.mutations).map(|number| mutation(&seeds, number));
     let fails = |input: &Vec<u8>| catch_unwind(|| (target.check)(input)).is_err();
     match seeds.iter().cloned().chain(mutations).find(fails) {
-        Some(input) => (format!("{} fails for b\"{}\"", target.name, input.escape_ascii()), false),
+        Some(input) => (
+            format!("{} fails for b\"{}\"", target.name, input.escape_ascii()),
+            false,
+        ),
         None => {
             let (count, took) = (target.mutations, start.elapsed().as_secs_f64());
-            (format!("{}: {} seeds, {count} mutations, {took:.1} s", target.name, seeds.len()), true)
+            (
+                format!(
+                    "{}: {} seeds, {count} mutations, {took:.1} s",
+                    target.name,
+                    seeds.len()
+                ),
+                true,
+            )
         }
     }
 }

@@ -10,7 +10,9 @@ const CHANGES_MAX: usize = 5;
 const RUN_MAX: usize = 24;
 
 /// Bytes at which lengths, signs and texts turn into something else.
-const EDGES: [u8; 12] = [0, 1, 0x7f, 0x80, 0xff, b' ', b'\n', b'/', b'%', b':', b'"', b'-'];
+const EDGES: [u8; 12] = [
+    0, 1, 0x7f, 0x80, 0xff, b' ', b'\n', b'/', b'%', b':', b'"', b'-',
+];
 
 /// The input that `number` stands for.
 #[must_use]

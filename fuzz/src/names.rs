@@ -10,7 +10,9 @@ use darter_tracker::{Digest, TaskId};
 use crate::parsers::{Route, route};
 
 pub(crate) fn check(input: &[u8]) {
-    let Ok(text) = std::str::from_utf8(input) else { return };
+    let Ok(text) = std::str::from_utf8(input) else {
+        return;
+    };
     if let Ok(digest) = text.parse::<Digest>() {
         assert_eq!(digest.to_string(), text);
         let bytes = postcard::to_stdvec(&digest).unwrap();
@@ -45,7 +47,10 @@ fn path(text: &str) {
     let root = if name.starts_with('/') { "" } else { "/v2/" };
     assert_eq!(text, format!("{root}{name}{rest}"));
     let odd = ["//", "/./", "/../", "%", "\\", "?", "#", ";"];
-    assert!(!odd.iter().any(|odd| text.contains(odd)), "{text:?} may be another path elsewhere");
+    assert!(
+        !odd.iter().any(|odd| text.contains(odd)),
+        "{text:?} may be another path elsewhere"
+    );
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {

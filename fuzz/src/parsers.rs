@@ -88,19 +88,34 @@ pub enum Route {
 pub fn route(path: &str) -> Route {
     match route::route(path) {
         route::Route::Blob { name, digest } => Route::Blob(name, digest),
-        route::Route::Manifest { name, digest } => Route::Manifest(name, route::tag(path).map(str::to_owned), digest),
+        route::Route::Manifest { name, digest } => {
+            Route::Manifest(name, route::tag(path).map(str::to_owned), digest)
+        }
         route::Route::MalformedDigest | route::Route::Other => Route::Other,
     }
 }
 
 /// A journal for a blob that is cut in this way and has these pieces.
 pub fn journal(task: &TaskId, geometry: &Geometry, pieces: &[PieceProof]) -> Vec<u8> {
-    let records = (0..).zip(pieces).map(|(piece, proof)| journal::record(task, geometry, PieceIndex(piece), proof));
-    [journal::header(task, geometry)].into_iter().chain(records).collect::<Vec<_>>().concat()
+    let records = (0..)
+        .zip(pieces)
+        .map(|(piece, proof)| journal::record(task, geometry, PieceIndex(piece), proof));
+    [journal::header(task, geometry)]
+        .into_iter()
+        .chain(records)
+        .collect::<Vec<_>>()
+        .concat()
 }
 
 /// What the bytes of a journal say, and how long it may get.
-pub fn read_journal(task: &TaskId, bytes: &[u8]) -> Option<(Geometry, Vec<(PieceIndex, PieceProof)>, u64)> {
+pub fn read_journal(
+    task: &TaskId,
+    bytes: &[u8],
+) -> Option<(Geometry, Vec<(PieceIndex, PieceProof)>, u64)> {
     let geometry = journal::read_header(task, bytes)?;
-    Some((geometry, journal::read_records(task, &geometry, bytes), journal::length_max(&geometry)))
+    Some((
+        geometry,
+        journal::read_records(task, &geometry, bytes),
+        journal::length_max(&geometry),
+    ))
 }

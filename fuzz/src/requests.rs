@@ -18,11 +18,19 @@ use tokio::io::{AsyncRead, ReadBuf, copy, join, sink};
 
 /// What a connection brings, behind a byte that says how many bytes come at a time.
 pub(crate) fn check(input: &[u8]) {
-    let Some((&step, bytes)) = input.split_first() else { return };
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let Some((&step, bytes)) = input.split_first() else {
+        return;
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let found = watched(bytes, usize::from(step)).await;
-        assert_eq!(found, watched(bytes, bytes.len()).await, "it depends on how the bytes come");
+        assert_eq!(
+            found,
+            watched(bytes, bytes.len()).await,
+            "it depends on how the bytes come"
+        );
         if let Some(Some((request, body))) = served(bytes, usize::from(step)).await.first() {
             alike(request, body, bytes);
         }
@@ -31,7 +39,10 @@ pub(crate) fn check(input: &[u8]) {
 
 /// Whether a head with a length and a coding is found.
 async fn watched(bytes: &[u8], step: usize) -> bool {
-    let (io, twice) = watch(Steps { left: bytes, step: step.max(1) });
+    let (io, twice) = watch(Steps {
+        left: bytes,
+        step: step.max(1),
+    });
     copy(&mut Box::pin(io), &mut sink()).await.unwrap();
     twice()
 }
@@ -39,13 +50,19 @@ async fn watched(bytes: &[u8], step: usize) -> bool {
 /// The requests that come, each with its body; nothing in the place of one that is refused.
 async fn served(bytes: &[u8], step: usize) -> Vec<Option<(Request<()>, Bytes)>> {
     let requests = Arc::new(Mutex::new(Vec::new()));
-    let (io, twice) = watch(Steps { left: bytes, step: step.max(1) });
+    let (io, twice) = watch(Steps {
+        left: bytes,
+        step: step.max(1),
+    });
     let service = service_fn(|request: Request<Incoming>| {
         let (good, requests) = (!twice() && admits(&request), requests.clone());
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect().await?.to_bytes();
-            requests.lock().unwrap().push(good.then(|| (Request::from_parts(head, ()), body)));
+            requests
+                .lock()
+                .unwrap()
+                .push(good.then(|| (Request::from_parts(head, ()), body)));
             Ok::<_, hyper::Error>(Response::new(Empty::<Bytes>::new()))
         }
     });
@@ -58,31 +75,52 @@ async fn served(bytes: &[u8], step: usize) -> Vec<Option<(Request<()>, Bytes)>> 
 
 /// Compares a connection's first request with what a reader finds who knows lines and colons alone.
 fn alike(request: &Request<()>, body: &Bytes, bytes: &[u8]) {
-    let start = bytes.iter().position(|byte| !b"\r\n".contains(byte)).unwrap_or_default();
-    let lines = bytes[start..].split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+    let start = bytes
+        .iter()
+        .position(|byte| !b"\r\n".contains(byte))
+        .unwrap_or_default();
+    let lines = bytes[start..]
+        .split(|byte| *byte == b'\n')
+        .map(|line| line.strip_suffix(b"\r").unwrap_or(line));
     let head: Vec<&[u8]> = lines.take_while(|line| !line.is_empty()).collect();
     let values = |name: &str| -> Vec<&[u8]> {
-        let fields =
-            head.iter().skip(1).filter_map(|line| Some(line.split_at(line.iter().position(|byte| *byte == b':')?)));
+        let fields = head
+            .iter()
+            .skip(1)
+            .filter_map(|line| Some(line.split_at(line.iter().position(|byte| *byte == b':')?)));
         fields
             .filter(|(field, _)| field.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
             .map(|(_, it)| it[1..].trim_ascii())
             .collect()
     };
     let (lengths, codings) = (values("content-length"), values("transfer-encoding"));
-    assert!(lengths.is_empty() || codings.is_empty(), "a length and a coding");
-    assert!(codings.len() <= 1 && codings.iter().all(|it| it.eq_ignore_ascii_case(b"chunked")), "an unknown coding");
+    assert!(
+        lengths.is_empty() || codings.is_empty(),
+        "a length and a coding"
+    );
+    assert!(
+        codings.len() <= 1 && codings.iter().all(|it| it.eq_ignore_ascii_case(b"chunked")),
+        "an unknown coding"
+    );
     if let Some(length) = lengths.first() {
         assert!(lengths.iter().all(|other| other == length), "two lengths");
         assert_eq!(str::from_utf8(length).unwrap().parse(), Ok(body.len()));
     }
     assert!(values("host").len() <= 1, "two hosts");
-    assert!(!head.iter().any(|line| line.starts_with(b" ") || line.starts_with(b"\t")), "a folded line");
+    assert!(
+        !head
+            .iter()
+            .any(|line| line.starts_with(b" ") || line.starts_with(b"\t")),
+        "a folded line"
+    );
     if request.method() == Method::CONNECT
         && let Some(target) = tunnel_target(request.uri())
     {
         assert!(body.is_empty());
-        assert_eq!(Endpoint::parse(&target.to_string(), None).as_ref(), Ok(&target));
+        assert_eq!(
+            Endpoint::parse(&target.to_string(), None).as_ref(),
+            Ok(&target)
+        );
         let written = target.authority(&Scheme::HTTPS);
         assert_eq!(Endpoint::parse(&written, Some(443)), Ok(target));
     }
@@ -95,8 +133,14 @@ struct Steps<'a> {
 }
 
 impl AsyncRead for Steps<'_> {
-    fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (now, later) = self.left.split_at(self.left.len().min(self.step).min(into.remaining()));
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let (now, later) = self
+            .left
+            .split_at(self.left.len().min(self.step).min(into.remaining()));
         into.put_slice(now);
         self.left = later;
         Poll::Ready(Ok(()))
@@ -105,8 +149,7 @@ impl AsyncRead for Steps<'_> {
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let get = "GET /v2/a/tags/list HTTP/1.1\r\nHost: r.example:5000\r\nAccept: */*\r\n\r\n";
-    let post =
-        "POST http://r.example/v2/a/blobs/uploads/ HTTP/1.1\r\nHost: r.example\r\nContent-Length: 5\r\n\r\nhello";
+    let post = "POST http://r.example/v2/a/blobs/uploads/ HTTP/1.1\r\nHost: r.example\r\nContent-Length: 5\r\n\r\nhello";
     let chunked = "PUT / HTTP/1.1\r\nhost: [::1]:80\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
     let texts = [
         get.to_owned(),
@@ -119,5 +162,12 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         "CONNECT [::1]:5000 HTTP/1.1\r\nHost:\r\n\r\n\x16\x03\x01".to_owned(),
         "GET / HTTP/1.0\r\nUpgrade: h2c\r\n\r\n".to_owned(),
     ];
-    [1, 7, 255].into_iter().flat_map(|step| texts.iter().map(move |text| [&[step], text.as_bytes()].concat())).collect()
+    [1, 7, 255]
+        .into_iter()
+        .flat_map(|step| {
+            texts
+                .iter()
+                .map(move |text| [&[step], text.as_bytes()].concat())
+        })
+        .collect()
 }

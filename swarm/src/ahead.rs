@@ -149,7 +149,13 @@ struct Started {
 
 impl<C, T> Default for Ahead<C, T> {
     fn default() -> Self {
-        Self { images: VecDeque::new(), orphans: Vec::new(), unread: 0, next: 0, look_at: None }
+        Self {
+            images: VecDeque::new(),
+            orphans: Vec::new(),
+            unread: 0,
+            next: 0,
+            look_at: None,
+        }
     }
 }
 
@@ -158,16 +164,36 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
     pub fn listed(&mut self, client: C, layers: &[(TaskId, u64)], now: Instant) {
         let same = |image: &Image<C, T>| {
             image.client == client
-                && image.layers.iter().map(|layer| (layer.task, layer.length)).eq(layers.iter().copied())
+                && image
+                    .layers
+                    .iter()
+                    .map(|layer| (layer.task, layer.length))
+                    .eq(layers.iter().copied())
         };
-        let image = match self.images.iter().position(same).and_then(|at| self.images.remove(at)) {
+        let image = match self
+            .images
+            .iter()
+            .position(same)
+            .and_then(|at| self.images.remove(at))
+        {
             Some(image) => Image { used: now, ..image },
             // There is nothing to start.
             None if layers.len() <= EVIDENCE => return,
             None => {
                 self.next += 1;
-                let layers = layers.iter().map(|(task, length)| Layer::new(*task, *length)).collect();
-                Image { id: self.next, client, layers, how: None, used: now, peak: 0, free_since: None }
+                let layers = layers
+                    .iter()
+                    .map(|(task, length)| Layer::new(*task, *length))
+                    .collect();
+                Image {
+                    id: self.next,
+                    client,
+                    layers,
+                    how: None,
+                    used: now,
+                    peak: 0,
+                    free_since: None,
+                }
             }
         };
         self.images.push_back(image);
@@ -179,9 +205,17 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
     }
 
     /// A client asks for a blob, `whole` or a part of it. Of several manifests that list it, the latest is meant.
-    pub fn asked(&mut self, client: &C, task: TaskId, whole: bool, how: T, now: Instant) -> Option<Asked> {
-        let lists =
-            |image: &Image<C, T>| image.client == *client && image.layers.iter().any(|layer| layer.task == task);
+    pub fn asked(
+        &mut self,
+        client: &C,
+        task: TaskId,
+        whole: bool,
+        how: T,
+        now: Instant,
+    ) -> Option<Asked> {
+        let lists = |image: &Image<C, T>| {
+            image.client == *client && image.layers.iter().any(|layer| layer.task == task)
+        };
         let at = self.images.iter().rposition(lists)?;
         let mut image = self.images.remove(at)?;
         let asked = image.ask(task, whole, how, now);
@@ -191,14 +225,19 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
 
     /// A client has been given a whole piece of what it asked for.
     pub fn given(&mut self, asked: Asked) {
-        if let Some(layer) = self.image(asked.image).and_then(|image| image.layers.get_mut(asked.layer)) {
+        if let Some(layer) = self
+            .image(asked.image)
+            .and_then(|image| image.layers.get_mut(asked.layer))
+        {
             layer.flows = true;
         }
     }
 
     /// A client's request has been answered, or it went away.
     pub fn done(&mut self, asked: Asked, now: Instant) {
-        let Some(image) = self.image(asked.image) else { return };
+        let Some(image) = self.image(asked.image) else {
+            return;
+        };
         if let Some(layer) = image.layers.get_mut(asked.layer) {
             layer.open = layer.open.saturating_sub(1);
         }
@@ -238,13 +277,21 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
 
     /// The next thing to do, until there is none. `lacks` says how many bytes lack of a layer that is being fetched, and nothing of
     /// others.
-    pub fn poll(&mut self, lacks: impl Fn(&TaskId) -> Option<u64>, now: Instant) -> Option<Move<T>> {
+    pub fn poll(
+        &mut self,
+        lacks: impl Fn(&TaskId) -> Option<u64>,
+        now: Instant,
+    ) -> Option<Move<T>> {
         self.look_at = None;
         self.forget_idle(now);
         if let Some(id) = self.orphans.pop() {
             return Some(Move::Stop { id });
         }
-        if let Some(id) = self.images.iter_mut().find_map(|image| image.next_to_stop(now)) {
+        if let Some(id) = self
+            .images
+            .iter_mut()
+            .find_map(|image| image.next_to_stop(now))
+        {
             return Some(Move::Stop { id });
         }
         if self.running() >= LAYERS_MAX {
@@ -252,7 +299,9 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         }
         // The client that came last is the likeliest to be there still.
         for image in self.images.iter_mut().rev() {
-            let Some(how) = image.how.clone() else { continue };
+            let Some(how) = image.how.clone() else {
+                continue;
+            };
             let begun = image.begun(&lacks);
             if let Some(layer) = image.next_to_start().filter(|_| begun.has_room()) {
                 if begun.left >= LEFT_BYTES {
@@ -261,8 +310,20 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
                 }
                 self.next += 1;
                 let id = AheadId(self.next);
-                (layer.started, layer.tried) = (Some(Started { id, running: true, bytes: 0 }), true);
-                return Some(Move::Start { id, task: layer.task, length: layer.length, how });
+                (layer.started, layer.tried) = (
+                    Some(Started {
+                        id,
+                        running: true,
+                        bytes: 0,
+                    }),
+                    true,
+                );
+                return Some(Move::Start {
+                    id,
+                    task: layer.task,
+                    length: layer.length,
+                    how,
+                });
             }
         }
         None
@@ -271,7 +332,11 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
     /// Bytes that nobody has read and that were not counted before.
     pub fn take_unread(&mut self, now: Instant) -> u64 {
         let layers = self.images.iter_mut().flat_map(|image| &mut image.layers);
-        let due = layers.filter_map(|layer| layer.given_up.take_if(|(_, since)| now >= *since + times::STALE));
+        let due = layers.filter_map(|layer| {
+            layer
+                .given_up
+                .take_if(|(_, since)| now >= *since + times::STALE)
+        });
         self.unread += due.map(|(bytes, _)| bytes).sum::<u64>();
         std::mem::take(&mut self.unread)
     }
@@ -281,18 +346,36 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
     pub fn deadline(&self) -> Option<Instant> {
         let of = |image: &Image<C, T>| {
             let ahead = image.layers.iter().any(Layer::is_ahead);
-            let free = image.free_since.filter(|_| ahead).map(|since| since + times::GONE);
-            let passed = image.layers.iter().filter(|layer| layer.is_ahead()).filter_map(|layer| layer.passed);
-            let counted = image.layers.iter().filter_map(|layer| layer.given_up).map(|(_, since)| since + times::STALE);
+            let free = image
+                .free_since
+                .filter(|_| ahead)
+                .map(|since| since + times::GONE);
+            let passed = image
+                .layers
+                .iter()
+                .filter(|layer| layer.is_ahead())
+                .filter_map(|layer| layer.passed);
+            let counted = image
+                .layers
+                .iter()
+                .filter_map(|layer| layer.given_up)
+                .map(|(_, since)| since + times::STALE);
             let idle = Some(image.used + IMAGE_IDLE).filter(|_| image.open() == 0);
-            passed.map(|since| since + times::SILENCE).chain(counted).chain(free).chain(idle).min()
+            passed
+                .map(|since| since + times::SILENCE)
+                .chain(counted)
+                .chain(free)
+                .chain(idle)
+                .min()
         };
         self.images.iter().filter_map(of).chain(self.look_at).min()
     }
 
     fn running(&self) -> usize {
         let layers = self.images.iter().flat_map(|image| &image.layers);
-        layers.filter(|layer| layer.started.is_some_and(|started| started.running)).count()
+        layers
+            .filter(|layer| layer.started.is_some_and(|started| started.running))
+            .count()
     }
 
     fn image(&mut self, id: u64) -> Option<&mut Image<C, T>> {
@@ -301,11 +384,16 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
 
     fn layer(&mut self, id: AheadId) -> Option<&mut Layer> {
         let layers = self.images.iter_mut().flat_map(|image| &mut image.layers);
-        layers.into_iter().find(|layer| layer.started.is_some_and(|started| started.id == id))
+        layers
+            .into_iter()
+            .find(|layer| layer.started.is_some_and(|started| started.id == id))
     }
 
     fn forget_idle(&mut self, now: Instant) {
-        while let Some(at) = self.images.iter().position(|image| image.open() == 0 && now >= image.used + IMAGE_IDLE)
+        while let Some(at) = self
+            .images
+            .iter()
+            .position(|image| image.open() == 0 && now >= image.used + IMAGE_IDLE)
             && let Some(image) = self.images.remove(at)
         {
             self.forget(image);
@@ -318,7 +406,11 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
             // What runs tells its bytes when it has stopped.
             if let Some(started) = layer.started {
                 self.orphans.push(started.id);
-                self.unread += if started.running || layer.asked { 0 } else { started.bytes };
+                self.unread += if started.running || layer.asked {
+                    0
+                } else {
+                    started.bytes
+                };
             }
         }
     }
@@ -343,21 +435,30 @@ impl<C, T> Image<C, T> {
             for before in &mut self.layers[..at] {
                 before.passed.get_or_insert(now);
             }
-            self.layers[at..].iter_mut().for_each(|after| after.tried = false);
+            self.layers[at..]
+                .iter_mut()
+                .for_each(|after| after.tried = false);
         }
         let open = self.open();
         self.peak = self.peak.max(open);
         if open >= self.peak {
             self.free_since = None;
         }
-        Some(Asked { image: self.id, layer: at })
+        Some(Asked {
+            image: self.id,
+            layer: at,
+        })
     }
 
     /// A layer that is no longer to be fetched ahead. What runs is asked to stop once.
     fn next_to_stop(&mut self, now: Instant) -> Option<AheadId> {
-        let free = self.free_since.is_some_and(|since| now >= since + times::GONE);
+        let free = self
+            .free_since
+            .is_some_and(|since| now >= since + times::GONE);
         for layer in self.layers.iter_mut().filter(|layer| layer.is_ahead()) {
-            let passed = layer.passed.is_some_and(|since| now >= since + times::SILENCE);
+            let passed = layer
+                .passed
+                .is_some_and(|since| now >= since + times::SILENCE);
             if !(layer.asked || passed || free) {
                 continue;
             }
@@ -377,28 +478,53 @@ impl<C, T> Image<C, T> {
 
     /// A layer that the client will ask for soon.
     fn next_to_start(&mut self) -> Option<&mut Layer> {
-        let lacks = self.layers.windows(EVIDENCE).any(|row| row.iter().all(|layer| layer.asked));
-        let waits = self.layers.iter().any(|layer| layer.open > 0 && !layer.flows);
+        let lacks = self
+            .layers
+            .windows(EVIDENCE)
+            .any(|row| row.iter().all(|layer| layer.asked));
+        let waits = self
+            .layers
+            .iter()
+            .any(|layer| layer.open > 0 && !layer.flows);
         if !lacks || waits || self.free_since.is_some() {
             return None;
         }
         let last = self.layers.iter().rposition(|layer| layer.asked)?;
         // Where one could not be fetched the next hardly can: the registry refuses, or the disk is full.
-        let mut coming =
-            self.layers.iter_mut().skip(last + 1).take_while(|layer| layer.started.is_some() || !layer.tried);
+        let mut coming = self
+            .layers
+            .iter_mut()
+            .skip(last + 1)
+            .take_while(|layer| layer.started.is_some() || !layer.tried);
         coming.find(|layer| layer.started.is_none())
     }
 
     /// What was begun, for the client and ahead of it.
     fn begun(&self, lacks: impl Fn(&TaskId) -> Option<u64>) -> Begun {
         // One that was started a moment ago is not being fetched yet.
-        let coming = |layer: &Layer| layer.started.filter(|started| started.running).map_or(0, |_| layer.length);
-        let fetched = self.layers.iter().filter(|layer| layer.open > 0 || layer.is_ahead());
-        let ahead = || self.layers.iter().filter(|layer| !layer.asked && layer.started.is_some());
+        let coming = |layer: &Layer| {
+            layer
+                .started
+                .filter(|started| started.running)
+                .map_or(0, |_| layer.length)
+        };
+        let fetched = self
+            .layers
+            .iter()
+            .filter(|layer| layer.open > 0 || layer.is_ahead());
+        let ahead = || {
+            self.layers
+                .iter()
+                .filter(|layer| !layer.asked && layer.started.is_some())
+        };
         Begun {
-            left: fetched.map(|layer| lacks(&layer.task).unwrap_or_else(|| coming(layer))).fold(0, u64::saturating_add),
+            left: fetched
+                .map(|layer| lacks(&layer.task).unwrap_or_else(|| coming(layer)))
+                .fold(0, u64::saturating_add),
             layers: ahead().count(),
-            bytes: ahead().map(|layer| layer.length).fold(0, u64::saturating_add),
+            bytes: ahead()
+                .map(|layer| layer.length)
+                .fold(0, u64::saturating_add),
         }
     }
 }

@@ -58,7 +58,10 @@ pub struct Holdings {
 
 impl Default for Holdings {
     fn default() -> Self {
-        Self { tasks: Recent::new(TASKS_MAX), down: Recent::new(DOWN_MAX) }
+        Self {
+            tasks: Recent::new(TASKS_MAX),
+            down: Recent::new(DOWN_MAX),
+        }
     }
 }
 
@@ -97,7 +100,8 @@ impl Holdings {
     pub fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
         let records = self.tasks.peek(task).into_iter().flat_map(Recent::iter);
         let live = records.filter(|(node, _)| self.down.peek(node).is_none());
-        live.filter_map(|(node, record)| Some((*node, record.quarters()?))).collect()
+        live.filter_map(|(node, record)| Some((*node, record.quarters()?)))
+            .collect()
     }
 
     /// How `task` is cut. Where authors differ, what most of them say, then the shorter, then the smaller pieces: every
@@ -112,12 +116,18 @@ impl Holdings {
             }
         }
         let most = votes.values().map(|(count, _)| *count).max()?;
-        votes.into_values().find(|(count, _)| *count == most).map(|(_, geometry)| geometry)
+        votes
+            .into_values()
+            .find(|(count, _)| *count == most)
+            .map(|(_, geometry)| geometry)
     }
 
     /// Every task that a live member has or is getting, ordered.
     pub fn tasks(&self) -> impl Iterator<Item = (TaskId, Vec<(NodeId, u8)>)> + '_ {
-        let tasks = self.tasks.iter().map(|(task, _)| (*task, self.holders(task)));
+        let tasks = self
+            .tasks
+            .iter()
+            .map(|(task, _)| (*task, self.holders(task)));
         tasks.filter(|(_, holders)| !holders.is_empty())
     }
 
@@ -149,7 +159,8 @@ impl Holdings {
     }
 
     fn authors(&mut self, task: TaskId) -> &mut Recent<NodeId, Record> {
-        self.tasks.get_or_insert_with(task, || Recent::new(AUTHORS_PER_TASK_MAX))
+        self.tasks
+            .get_or_insert_with(task, || Recent::new(AUTHORS_PER_TASK_MAX))
     }
 }
 
@@ -160,7 +171,10 @@ enum Said {
 
 /// Writes a register unless what it holds is as new.
 fn replace<T>(register: &mut Option<(Version, T)>, version: Version, value: T) -> bool {
-    if register.as_ref().is_some_and(|(known, _)| *known >= version) {
+    if register
+        .as_ref()
+        .is_some_and(|(known, _)| *known >= version)
+    {
         return false;
     }
     *register = Some((version, value));
@@ -170,7 +184,10 @@ fn replace<T>(register: &mut Option<(Version, T)>, version: Version, value: T) -
 /// Forgets the author longest not heard of, those that hold nothing first.
 fn make_room(authors: &mut Recent<NodeId, Record>) {
     let first = authors.oldest_first().next().map(|(node, _)| *node);
-    let idle = authors.oldest_first().find(|(_, record)| record.quarters().is_none()).map(|(node, _)| *node);
+    let idle = authors
+        .oldest_first()
+        .find(|(_, record)| record.quarters().is_none())
+        .map(|(node, _)| *node);
     if let Some(node) = idle.or(first) {
         authors.remove(&node);
     }

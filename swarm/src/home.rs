@@ -20,8 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use darter_tracker::{
-    ClientErrorRequest, Geometry, NodeId, PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse,
-    ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, TaskId, TrackerError,
+    ClientErrorRequest, Geometry, NodeId, PullPieceRequest, PullPieceResponse, RegisterRequest,
+    RegisterResponse, ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, TaskId,
+    TrackerError,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng};
@@ -108,14 +109,22 @@ impl Home {
         let answer = match call {
             Call::Register(request) => self.register(from, request, now).map(Reply::Registered),
             Call::PullPiece(request) => self.pull_piece(from, &request, now).map(Reply::Pulled),
-            Call::ReportPiece(request) => self.report_piece(from, &request, now).map(Reply::Reported),
+            Call::ReportPiece(request) => {
+                self.report_piece(from, &request, now).map(Reply::Reported)
+            }
             Call::ServiceDown(request) => {
                 self.service_down(from, request);
                 Ok(Reply::Done)
             }
-            Call::ReportError(request) => self.report_error(from, &request, now).map(|()| Reply::Done),
+            Call::ReportError(request) => {
+                self.report_error(from, &request, now).map(|()| Reply::Done)
+            }
             Call::Compare(news) => Ok(Reply::Compared(self.compare(from, news, now))),
-            Call::AskTag { tag, accepts, fresh } => Ok(Reply::Tag(self.tags.ask(from, tag, accepts, fresh, now))),
+            Call::AskTag {
+                tag,
+                accepts,
+                fresh,
+            } => Ok(Reply::Tag(self.tags.ask(from, tag, accepts, fresh, now))),
             Call::TellTag { tag, news } => {
                 self.tags.tell(from, tag, news, now);
                 Ok(Reply::Done)
@@ -140,9 +149,19 @@ impl Home {
             self.make_room(now);
         }
         let task = request.task;
-        let swarm = self.tasks.entry(task).or_insert_with(|| Swarm::new(task, self.tuning, now));
+        let swarm = self
+            .tasks
+            .entry(task)
+            .or_insert_with(|| Swarm::new(task, self.tuning, now));
         let (new, bytes) = (swarm.pieces() == 0, swarm.bytes());
-        let answer = swarm.register(from, request, now, &self.zones, &mut self.next_lease, &mut self.rng);
+        let answer = swarm.register(
+            from,
+            request,
+            now,
+            &self.zones,
+            &mut self.next_lease,
+            &mut self.rng,
+        );
         // A question for the length alone brings no pieces.
         if new && swarm.pieces() > 0 {
             // Those who may be homes of it as well hear so at once, before much is lent.
@@ -165,8 +184,18 @@ impl Home {
         now: Instant,
     ) -> Result<PullPieceResponse, TrackerError> {
         self.wake(now);
-        let swarm = self.tasks.get_mut(&request.task).ok_or(TrackerError::NotRegistered { task: request.task })?;
-        swarm.pull_piece(from, request, now, self.cluster_size, &mut self.next_lease, &mut self.rng)
+        let swarm = self
+            .tasks
+            .get_mut(&request.task)
+            .ok_or(TrackerError::NotRegistered { task: request.task })?;
+        swarm.pull_piece(
+            from,
+            request,
+            now,
+            self.cluster_size,
+            &mut self.next_lease,
+            &mut self.rng,
+        )
     }
 
     /// Answers a ReportPiece.
@@ -180,7 +209,10 @@ impl Home {
         now: Instant,
     ) -> Result<ReportPieceResponse, TrackerError> {
         self.wake(now);
-        let swarm = self.tasks.get_mut(&request.task).ok_or(TrackerError::NotRegistered { task: request.task })?;
+        let swarm = self
+            .tasks
+            .get_mut(&request.task)
+            .ok_or(TrackerError::NotRegistered { task: request.task })?;
         swarm.report_piece(from, request, now)
     }
 
@@ -201,24 +233,36 @@ impl Home {
         request: &ClientErrorRequest,
         now: Instant,
     ) -> Result<(), TrackerError> {
-        let swarm = self.tasks.get_mut(&request.task).ok_or(TrackerError::NotRegistered { task: request.task })?;
+        let swarm = self
+            .tasks
+            .get_mut(&request.task)
+            .ok_or(TrackerError::NotRegistered { task: request.task })?;
         swarm.report_error(from, request, now)
     }
 
     /// What this home has to tell other members that may be homes of its tasks as well, and to whom; empty most of the time. To be
     /// asked after every call and now and then. `rank` gives the members in rank for a task, without this one.
-    pub fn poll_news(&mut self, now: Instant, rank: impl Fn(&TaskId) -> Vec<NodeId>) -> Vec<(NodeId, HomeNews)> {
+    pub fn poll_news(
+        &mut self,
+        now: Instant,
+        rank: impl Fn(&TaskId) -> Vec<NodeId>,
+    ) -> Vec<(NodeId, HomeNews)> {
         if self.news_at.is_some_and(|at| now < at) {
             return Vec::new();
         }
         self.news_at = Some(now + times::MOMENT / 2);
-        self.tasks.iter_mut().flat_map(|(task, swarm)| swarm.news(now, || rank(task))).collect()
+        self.tasks
+            .iter_mut()
+            .flat_map(|(task, swarm)| swarm.news(now, || rank(task)))
+            .collect()
     }
 
     /// Another home of a task has told what it knows. The answer is what this one knows; `None` where nobody comes to it with
     /// that task.
     pub fn compare(&mut self, from: NodeId, news: HomeNews, now: Instant) -> Option<HomeNews> {
-        self.tasks.get_mut(&news.task)?.compare(from, self.me, news, now)
+        self.tasks
+            .get_mut(&news.task)?
+            .compare(from, self.me, news, now)
     }
 
     /// A member has answered what it was told with what it knows itself.
@@ -232,7 +276,10 @@ impl Home {
     /// signs of life count.
     #[must_use]
     pub fn watched(&self, now: Instant) -> BTreeSet<NodeId> {
-        self.tasks.values().flat_map(|swarm| swarm.watched(now)).collect()
+        self.tasks
+            .values()
+            .flat_map(|swarm| swarm.watched(now))
+            .collect()
     }
 
     /// To be called every [`times::PULSE`]. Something has come from those of the [watched](Self::watched) members that are `alive`.
@@ -240,7 +287,9 @@ impl Home {
         self.wake(now);
         self.pulse = Some(now + times::PULSE);
         self.handle_alive(self.me, now);
-        alive.into_iter().for_each(|member| self.handle_alive(member, now));
+        alive
+            .into_iter()
+            .for_each(|member| self.handle_alive(member, now));
     }
 
     /// The next pulse comes later than usual, since nobody is watched.
@@ -250,13 +299,17 @@ impl Home {
 
     /// Whatever is the first thing to happen after this node was held up shows it. Nobody's silence is judged by that.
     fn wake(&mut self, now: Instant) {
-        let late = self.pulse.map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
+        let late = self
+            .pulse
+            .map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
         if late >= times::GONE {
             self.handle_stall(now);
         }
         if late >= times::PULSE {
             self.pulse = Some(now + times::PULSE);
-            self.watched(now).into_iter().for_each(|member| self.handle_alive(member, now));
+            self.watched(now)
+                .into_iter()
+                .for_each(|member| self.handle_alive(member, now));
         }
     }
 
@@ -282,7 +335,12 @@ impl Home {
 
     /// Tells a home that knows no holder of `task` who has some of it, as gossip or this node's own store says: who, how many
     /// quarters, and how it cuts the blob. It is how a new home learns of an image that was pulled long ago.
-    pub fn teach(&mut self, task: TaskId, who: impl IntoIterator<Item = (NodeId, u8, Geometry)>, now: Instant) {
+    pub fn teach(
+        &mut self,
+        task: TaskId,
+        who: impl IntoIterator<Item = (NodeId, u8, Geometry)>,
+        now: Instant,
+    ) {
         if self.knows_holders(&task) {
             return;
         }
@@ -301,7 +359,10 @@ impl Home {
             self.make_room(now);
         }
         let (advertised, place) = (node != self.me, self.place(node));
-        let swarm = self.tasks.entry(task).or_insert_with(|| Swarm::new(task, self.tuning, now));
+        let swarm = self
+            .tasks
+            .entry(task)
+            .or_insert_with(|| Swarm::new(task, self.tuning, now));
         swarm.learn_holder(geometry, node, place, advertised, now);
         self.keep_within_bytes(&task);
     }
@@ -342,7 +403,10 @@ impl Home {
 
     /// A member's zone, and a draw for the order in which it is introduced.
     fn place(&mut self, node: NodeId) -> (Zone, u64) {
-        (self.zones.get(&node).copied().unwrap_or_default(), self.rng.random())
+        (
+            self.zones.get(&node).copied().unwrap_or_default(),
+            self.rng.random(),
+        )
     }
 
     /// Forgets the tasks unused longest, but for the one just heard of, until all take little enough.
@@ -350,8 +414,9 @@ impl Home {
         let mut bytes: usize = self.tasks.values().map(Swarm::bytes).sum();
         while bytes > BYTES_MAX {
             let others = self.tasks.iter().filter(|(task, _)| *task != new);
-            let Some((oldest, of)) =
-                others.min_by_key(|(_, swarm)| swarm.last_used()).map(|(task, swarm)| (*task, swarm.bytes()))
+            let Some((oldest, of)) = others
+                .min_by_key(|(_, swarm)| swarm.last_used())
+                .map(|(task, swarm)| (*task, swarm.bytes()))
             else {
                 return;
             };
@@ -362,9 +427,14 @@ impl Home {
     }
 
     fn make_room(&mut self, now: Instant) {
-        self.tasks.retain(|_, swarm| now.saturating_duration_since(swarm.last_used()) < TASK_IDLE);
+        self.tasks
+            .retain(|_, swarm| now.saturating_duration_since(swarm.last_used()) < TASK_IDLE);
         while self.tasks.len() >= TASKS_MAX {
-            let Some(oldest) = self.tasks.iter().min_by_key(|(_, swarm)| swarm.last_used()).map(|(task, _)| *task)
+            let Some(oldest) = self
+                .tasks
+                .iter()
+                .min_by_key(|(_, swarm)| swarm.last_used())
+                .map(|(task, _)| *task)
             else {
                 return;
             };

@@ -11,7 +11,9 @@ use std::fmt;
 
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use aws_lc_rs::{aead, constant_time, hkdf, hmac};
-use darter_tracker::{Event, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, Signer, TaskId};
+use darter_tracker::{
+    Event, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, Signer, TaskId,
+};
 use serde::{Deserialize, Serialize};
 
 /// Bytes that a cluster secret has at the least: below this it could be guessed offline from one recorded datagram.
@@ -61,7 +63,9 @@ impl hkdf::KeyType for Bytes {
 
 fn expand<const N: usize>(prk: &hkdf::Prk, info: &[&[u8]]) -> [u8; N] {
     let mut out = [0; N];
-    let filled = prk.expand(info, Bytes(N)).and_then(|okm| okm.fill(&mut out));
+    let filled = prk
+        .expand(info, Bytes(N))
+        .and_then(|okm| okm.fill(&mut out));
     // HKDF-SHA-256 gives up to 8160 bytes and N is at most 32.
     debug_assert!(filled.is_ok());
     out
@@ -80,16 +84,28 @@ impl ClusterKeys {
         for (at, secret) in secrets.iter().enumerate() {
             let secret = secret.as_ref();
             if secret.len() < SECRET_BYTES_MIN {
-                return Err(KeyError::Short { position: at + 1, bytes: secret.len() });
+                return Err(KeyError::Short {
+                    position: at + 1,
+                    bytes: secret.len(),
+                });
             }
             let root = hkdf::Salt::new(hkdf::HKDF_SHA256, cluster.as_bytes()).extract(secret);
             ring.push(Secret {
                 key_id: KeyId(expand(&root, &[b"darter key id v1"])),
-                datagrams: hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &expand::<32>(&root, &[b"darter datagrams v1"])),
-                tags: hmac::Key::new(hmac::HMAC_SHA256, &expand::<32>(&root, &[b"darter member tag v1"])),
+                datagrams: hkdf::Prk::new_less_safe(
+                    hkdf::HKDF_SHA256,
+                    &expand::<32>(&root, &[b"darter datagrams v1"]),
+                ),
+                tags: hmac::Key::new(
+                    hmac::HMAC_SHA256,
+                    &expand::<32>(&root, &[b"darter member tag v1"]),
+                ),
             });
         }
-        Ok(Self { cluster: cluster.to_owned(), secrets: ring })
+        Ok(Self {
+            cluster: cluster.to_owned(),
+            secrets: ring,
+        })
     }
 
     /// The cluster's name.
@@ -109,15 +125,17 @@ impl ClusterKeys {
     pub fn datagram_key(&self, key_id: KeyId, salt: &[u8; 16]) -> Option<aead::LessSafeKey> {
         let secret = self.secrets.iter().find(|secret| secret.key_id == key_id)?;
         let key: [u8; 32] = expand(&secret.datagrams, &[salt]);
-        aead::UnboundKey::new(&aead::AES_256_GCM, &key).ok().map(aead::LessSafeKey::new)
+        aead::UnboundKey::new(&aead::AES_256_GCM, &key)
+            .ok()
+            .map(aead::LessSafeKey::new)
     }
 
     /// Whether the key in `signer` was made by somebody who holds one of the secrets.
     #[must_use]
     pub fn accepts(&self, signer: &Signer) -> bool {
-        self.secrets
-            .iter()
-            .any(|secret| constant_time::verify_slices_are_equal(&self.tag(secret, signer), &signer.tag).is_ok())
+        self.secrets.iter().any(|secret| {
+            constant_time::verify_slices_are_equal(&self.tag(secret, signer), &signer.tag).is_ok()
+        })
     }
 
     fn tag(&self, secret: &Secret, signer: &Signer) -> [u8; 16] {
@@ -133,7 +151,12 @@ impl ClusterKeys {
 
 impl fmt::Debug for ClusterKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ClusterKeys({}, {} secrets)", self.cluster, self.secrets.len())
+        write!(
+            f,
+            "ClusterKeys({}, {} secrets)",
+            self.cluster,
+            self.secrets.len()
+        )
     }
 }
 
@@ -151,7 +174,11 @@ impl NodeKey {
     pub fn new(keys: &ClusterKeys, seed: &[u8; 32], epoch: u64) -> Option<Self> {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed).ok()?;
         let public_key = pair.public_key().as_ref().try_into().ok()?;
-        let mut signer = Signer { public_key, epoch, tag: [0; 16] };
+        let mut signer = Signer {
+            public_key,
+            epoch,
+            tag: [0; 16],
+        };
         signer.tag = keys.tag(&keys.secrets[0], &signer);
         Some(Self { pair, signer })
     }
@@ -178,8 +205,18 @@ impl NodeKey {
 
     /// Vouches for a piece that was fetched from the registry.
     #[must_use]
-    pub fn sign_piece(&self, task: &TaskId, geometry: &Geometry, piece: PieceIndex, digest: PieceDigest) -> PieceProof {
-        PieceProof::new(digest, self.signer, &self.sign(&piece_message(task, geometry, piece, &digest)))
+    pub fn sign_piece(
+        &self,
+        task: &TaskId,
+        geometry: &Geometry,
+        piece: PieceIndex,
+        digest: PieceDigest,
+    ) -> PieceProof {
+        PieceProof::new(
+            digest,
+            self.signer,
+            &self.sign(&piece_message(task, geometry, piece, &digest)),
+        )
     }
 
     /// Signs an event of this node.
@@ -189,7 +226,12 @@ impl NodeKey {
         let signature = self.sign(&event_message(&event));
         signature_r.copy_from_slice(&signature[..32]);
         signature_s.copy_from_slice(&signature[32..]);
-        SignedEvent { event, signer: self.signer, signature_r, signature_s }
+        SignedEvent {
+            event,
+            signer: self.signer,
+            signature_r,
+            signature_s,
+        }
     }
 
     fn sign(&self, message: &[u8]) -> [u8; 64] {
@@ -257,18 +299,35 @@ pub fn verify_piece(
     piece: PieceIndex,
     proof: &PieceProof,
 ) -> Result<(), ProofError> {
-    verify(keys, &proof.signer, &piece_message(task, geometry, piece, &proof.digest), &proof.signature())
+    verify(
+        keys,
+        &proof.signer,
+        &piece_message(task, geometry, piece, &proof.digest),
+        &proof.signature(),
+    )
 }
 
-fn verify(keys: &ClusterKeys, signer: &Signer, message: &[u8], signature: &[u8; 64]) -> Result<(), ProofError> {
+fn verify(
+    keys: &ClusterKeys,
+    signer: &Signer,
+    message: &[u8],
+    signature: &[u8; 64],
+) -> Result<(), ProofError> {
     if !keys.accepts(signer) {
         return Err(ProofError::NotAMember);
     }
-    UnparsedPublicKey::new(&ED25519, &signer.public_key).verify(message, signature).map_err(|_| ProofError::Signature)
+    UnparsedPublicKey::new(&ED25519, &signer.public_key)
+        .verify(message, signature)
+        .map_err(|_| ProofError::Signature)
 }
 
 /// What a piece's signature covers. The leading label keeps it apart from every other thing that is signed.
-fn piece_message(task: &TaskId, geometry: &Geometry, piece: PieceIndex, digest: &PieceDigest) -> Vec<u8> {
+fn piece_message(
+    task: &TaskId,
+    geometry: &Geometry,
+    piece: PieceIndex,
+    digest: &PieceDigest,
+) -> Vec<u8> {
     let mut message = b"darter piece v1\0".to_vec();
     message.extend_from_slice(task.digest().algorithm().as_bytes());
     message.extend_from_slice(task.digest().as_bytes());
@@ -308,13 +367,25 @@ mod tests {
         let node = NodeKey::new(&ring, &[9; 32], 5).unwrap();
         let (task, geometry) = piece();
         let proof = node.sign_piece(&task, &geometry, PieceIndex(2), PieceDigest::of(b"x"));
-        assert_eq!(verify_piece(&ring, &task, &geometry, PieceIndex(2), &proof), Ok(()));
-        assert_eq!(verify_piece(&ring, &task, &geometry, PieceIndex(1), &proof), Err(ProofError::Signature));
+        assert_eq!(
+            verify_piece(&ring, &task, &geometry, PieceIndex(2), &proof),
+            Ok(())
+        );
+        assert_eq!(
+            verify_piece(&ring, &task, &geometry, PieceIndex(1), &proof),
+            Err(ProofError::Signature)
+        );
         let other = TaskId::blob(Digest::Sha256([8; 32]));
-        assert_eq!(verify_piece(&ring, &other, &geometry, PieceIndex(2), &proof), Err(ProofError::Signature));
+        assert_eq!(
+            verify_piece(&ring, &other, &geometry, PieceIndex(2), &proof),
+            Err(ProofError::Signature)
+        );
         let mut forged = proof;
         forged.digest = PieceDigest::of(b"y");
-        assert_eq!(verify_piece(&ring, &task, &geometry, PieceIndex(2), &forged), Err(ProofError::Signature));
+        assert_eq!(
+            verify_piece(&ring, &task, &geometry, PieceIndex(2), &forged),
+            Err(ProofError::Signature)
+        );
     }
 
     #[test]
@@ -329,14 +400,26 @@ mod tests {
 
     #[test]
     fn a_rotated_ring_accepts_old_and_new() {
-        let (old, new) = (keys("lab", 1), ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap());
+        let (old, new) = (
+            keys("lab", 1),
+            ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap(),
+        );
         let before = NodeKey::new(&old, &[3; 32], 1).unwrap();
         let after = NodeKey::new(&new, &[4; 32], 1).unwrap();
         assert!(new.accepts(&before.signer()));
         assert!(new.accepts(&after.signer()));
         assert!(!old.accepts(&after.signer()));
-        assert_eq!(ClusterKeys::new("lab", &[[1u8; 31]]).err(), Some(KeyError::Short { position: 1, bytes: 31 }));
-        assert_eq!(ClusterKeys::new("lab", &[[0u8; 32]; 0]).err(), Some(KeyError::Empty));
+        assert_eq!(
+            ClusterKeys::new("lab", &[[1u8; 31]]).err(),
+            Some(KeyError::Short {
+                position: 1,
+                bytes: 31
+            })
+        );
+        assert_eq!(
+            ClusterKeys::new("lab", &[[0u8; 32]; 0]).err(),
+            Some(KeyError::Empty)
+        );
     }
 
     #[test]
@@ -347,7 +430,9 @@ mod tests {
             author: node.id(),
             epoch: 5,
             sequence: 1,
-            body: EventBody::Start { task: TaskId::blob(Digest::Sha256([7; 32])) },
+            body: EventBody::Start {
+                task: TaskId::blob(Digest::Sha256([7; 32])),
+            },
         };
         let signed = node.sign_event(event);
         assert_eq!(signed.verify(&ring), Ok(()));

@@ -88,8 +88,10 @@ impl<W: PartialEq> Intake<W> {
     /// more bytes than are free the others wait as well, or it would never have its turn.
     pub fn poll_room(&mut self) -> Option<W> {
         let promised = self.promised;
-        let fits =
-            |bytes: u32| promised == 0 && self.fits(bytes) || self.bytes + promised + u64::from(bytes) <= BYTES_MAX;
+        let fits = |bytes: u32| {
+            promised == 0 && self.fits(bytes)
+                || self.bytes + promised + u64::from(bytes) <= BYTES_MAX
+        };
         if self.spare > 0 && self.waiting.front().is_some_and(|(_, bytes)| fits(*bytes)) {
             let (who, bytes) = self.waiting.pop_front()?;
             self.spare -= 1;
@@ -128,7 +130,12 @@ impl<W: PartialEq> Intake<W> {
     /// What comes from peers, in bytes per second; `None` where that is not known, since too little has come of late.
     #[must_use]
     pub fn rate(&self, now: Instant) -> Option<u64> {
-        let bytes: u64 = self.came.iter().skip(1).map(|(_, bytes)| u64::from(*bytes)).sum();
+        let bytes: u64 = self
+            .came
+            .iter()
+            .skip(1)
+            .map(|(_, bytes)| u64::from(*bytes))
+            .sum();
         let took = u64::try_from(self.took(now)?.as_micros()).unwrap_or(u64::MAX);
         Some(bytes * 1_000_000 / took.max(1))
     }
@@ -137,16 +144,17 @@ impl<W: PartialEq> Intake<W> {
     /// ([`crate::upload::Uploads::answer`]).
     pub fn widen(&mut self, answer: Duration, now: Instant) {
         let before = self.left();
-        self.more = self
-            .took(now)
-            .map_or(0, |took| lag::more(answer, took / (SAMPLES as u32 - 1)).min(self.tuning.more_in_flight));
+        self.more = self.took(now).map_or(0, |took| {
+            lag::more(answer, took / (SAMPLES as u32 - 1)).min(self.tuning.more_in_flight)
+        });
         self.spare += self.left().saturating_sub(before);
     }
 
     /// From the first of the last pieces to the last of them.
     fn took(&self, now: Instant) -> Option<Duration> {
         let (first, last) = (self.came.front()?.0, self.came.back()?.0);
-        (self.came.len() >= SAMPLES && now < last + times::STALE).then(|| last.saturating_duration_since(first))
+        (self.came.len() >= SAMPLES && now < last + times::STALE)
+            .then(|| last.saturating_duration_since(first))
     }
 
     /// Places that are left.
@@ -158,7 +166,10 @@ impl<W: PartialEq> Intake<W> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::disallowed_methods, reason = "a test needs some instant to start at")]
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "a test needs some instant to start at"
+    )]
 
     use super::*;
 
@@ -167,7 +178,11 @@ mod tests {
         let (mut intake, begin) = (Intake::<u8>::default(), Instant::now());
         let at = |tenths: u32| begin + Duration::from_millis(100) * tenths;
         for number in 0..40 {
-            assert_eq!(intake.rate(at(number)).is_some(), number >= SAMPLES as u32, "{number}");
+            assert_eq!(
+                intake.rate(at(number)).is_some(),
+                number >= SAMPLES as u32,
+                "{number}"
+            );
             intake.came(if number < 20 { 7 } else { 1000 }, at(number));
         }
         assert_eq!(intake.rate(at(40)), Some(10_000), "of the last ones");
@@ -196,7 +211,11 @@ mod tests {
 
     #[test]
     fn places_are_bounded_by_number_and_by_bytes() {
-        for (bytes, most) in [(1024, Tuning::DEFAULT.downloads), (8 << 20, 2), (32 << 20, 1)] {
+        for (bytes, most) in [
+            (1024, Tuning::DEFAULT.downloads),
+            (8 << 20, 2),
+            (32 << 20, 1),
+        ] {
             let mut intake = Intake::default();
             assert_eq!(taken(&mut intake, bytes), most, "{bytes} bytes");
             intake.release(bytes);
@@ -268,7 +287,11 @@ mod tests {
         let at = |number| begin + Duration::from_millis(number);
         (1..=100).for_each(|number| intake.came(1, at(number)));
         intake.widen(Duration::from_millis(1), at(100));
-        assert_eq!(told(&mut intake), [1, 2], "two for each piece that could have come meanwhile");
+        assert_eq!(
+            told(&mut intake),
+            [1, 2],
+            "two for each piece that could have come meanwhile"
+        );
         intake.widen(Duration::ZERO, at(100));
         assert!(!intake.take(1));
     }
@@ -284,7 +307,11 @@ mod tests {
             assert_eq!(told(&mut intake), [], "one after the other");
         }
         intake.release(quarter);
-        assert_eq!(told(&mut intake), [1], "nobody takes it from under its eyes");
+        assert_eq!(
+            told(&mut intake),
+            [1],
+            "nobody takes it from under its eyes"
+        );
         assert!(intake.take(all));
         intake.release(all);
         assert_eq!(told(&mut intake), [2]);
@@ -294,7 +321,10 @@ mod tests {
     fn what_is_given_back_is_what_was_taken_whatever_the_sizes() {
         for bytes in [[1, BYTES_MAX as u32], [BYTES_MAX as u32, 1]] {
             let mut intake = Intake::<u8>::default();
-            let taken: Vec<u32> = bytes.into_iter().filter(|bytes| intake.take(*bytes)).collect();
+            let taken: Vec<u32> = bytes
+                .into_iter()
+                .filter(|bytes| intake.take(*bytes))
+                .collect();
             assert!(!taken.is_empty());
             taken.into_iter().for_each(|bytes| intake.release(bytes));
             assert_eq!((intake.bytes, intake.pieces), (0, 0));

@@ -39,7 +39,11 @@ impl Isolation {
         }
         self.failed.insert(member);
         // After a term one failure more shows that nothing has changed.
-        let enough = if self.terms > 0 { 1 } else { others.clamp(FAILED_MEMBERS_MIN, FAILED_MEMBERS) };
+        let enough = if self.terms > 0 {
+            1
+        } else {
+            others.clamp(FAILED_MEMBERS_MIN, FAILED_MEMBERS)
+        };
         if self.failed.len() < enough {
             return false;
         }
@@ -87,7 +91,10 @@ mod tests {
             let mut isolation = Isolation::default();
             for member in 1..enough {
                 assert!(!isolation.failed(node(member), others, now));
-                assert!(!isolation.failed(node(member), others, now), "one member counts once");
+                assert!(
+                    !isolation.failed(node(member), others, now),
+                    "one member counts once"
+                );
             }
             assert!(!isolation.is_isolated(now));
             assert!(isolation.failed(node(enough), others, now));

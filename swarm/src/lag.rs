@@ -30,7 +30,12 @@ pub(crate) struct Lag {
 impl Lag {
     /// Nothing is known, and there are never more than `most` beyond the usual number.
     pub(crate) fn new(most: usize) -> Self {
-        Self { most, quickest: BTreeMap::new(), answers: 0, between: Duration::ZERO }
+        Self {
+            most,
+            quickest: BTreeMap::new(),
+            answers: 0,
+            between: Duration::ZERO,
+        }
     }
 
     /// A peer has taken its turn this long after it was offered.
@@ -47,7 +52,11 @@ impl Lag {
     /// A piece has left in this time, while this number left at a time.
     pub(crate) fn gave(&mut self, took: Duration, of: usize) {
         let between = took / u32::try_from(of.max(1)).unwrap_or(u32::MAX);
-        self.between = if self.between.is_zero() { between } else { (self.between * 7 + between) / 8 };
+        self.between = if self.between.is_zero() {
+            between
+        } else {
+            (self.between * 7 + between) / 8
+        };
     }
 
     /// Pieces that may leave beyond the usual number.
@@ -81,7 +90,11 @@ pub(crate) fn more(answer: Duration, between: Duration) -> usize {
 
 /// Pieces that could go until an answer is there.
 fn meanwhile(answer: Duration, between: Duration) -> f64 {
-    if between.is_zero() { 0.0 } else { answer.as_secs_f64() / between.as_secs_f64() }
+    if between.is_zero() {
+        0.0
+    } else {
+        answer.as_secs_f64() / between.as_secs_f64()
+    }
 }
 
 #[cfg(test)]
@@ -97,7 +110,10 @@ mod tests {
     fn lag(answers_us: &[u64], between_us: u64) -> Lag {
         let mut lag = Lag::new(MORE_MAX);
         for number in 0..SAMPLES.next_multiple_of(answers_us.len()) {
-            assert!(number >= SAMPLES || (lag.more(), lag.turns()) == (0, 0), "nothing is known yet");
+            assert!(
+                number >= SAMPLES || (lag.more(), lag.turns()) == (0, 0),
+                "nothing is known yet"
+            );
             let of = number % answers_us.len();
             lag.answered(peer(of as u8), Duration::from_micros(answers_us[of]));
             lag.gave(Duration::from_micros(between_us * 4), 4);

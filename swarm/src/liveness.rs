@@ -25,7 +25,13 @@ impl Silence {
     /// since: one more shows that it was late and not dead.
     pub fn begin(&mut self, member: NodeId, received: Option<u64>, now: Instant) {
         self.members.retain(|_, silent| now < silent.until);
-        self.members.insert(member, Silent { until: now + times::STALE, received });
+        self.members.insert(
+            member,
+            Silent {
+                until: now + times::STALE,
+                received,
+            },
+        );
     }
 
     /// `member` has answered a call.
@@ -36,9 +42,12 @@ impl Silence {
     /// Whether `member` is to be left out. `received` counts the packets that have come from a member.
     #[must_use]
     pub fn has(&self, member: NodeId, received: impl Fn(NodeId) -> u64, now: Instant) -> bool {
-        self.members
-            .get(&member)
-            .is_some_and(|silent| now < silent.until && silent.received.is_none_or(|before| received(member) == before))
+        self.members.get(&member).is_some_and(|silent| {
+            now < silent.until
+                && silent
+                    .received
+                    .is_none_or(|before| received(member) == before)
+        })
     }
 }
 
@@ -57,10 +66,19 @@ impl Packets {
         members: impl IntoIterator<Item = NodeId>,
         received: impl Fn(NodeId) -> u64,
     ) -> Vec<NodeId> {
-        let now = members.into_iter().map(|member| (member, received(member))).collect();
+        let now = members
+            .into_iter()
+            .map(|member| (member, received(member)))
+            .collect();
         let before = std::mem::replace(&mut self.received, now);
-        let more = |(member, packets): &(&NodeId, &u64)| before.get(*member).is_some_and(|before| *packets > before);
-        self.received.iter().filter(more).map(|(member, _)| *member).collect()
+        let more = |(member, packets): &(&NodeId, &u64)| {
+            before.get(*member).is_some_and(|before| *packets > before)
+        };
+        self.received
+            .iter()
+            .filter(more)
+            .map(|(member, _)| *member)
+            .collect()
     }
 }
 
@@ -76,14 +94,20 @@ pub struct Awake {
 impl Awake {
     /// This node does something: whatever is the first thing to happen after it was held up shows it.
     pub fn wake(&mut self, now: Instant) {
-        let late = self.due.take().map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
+        let late = self
+            .due
+            .take()
+            .map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
         if late >= times::GONE {
             // The others have turned away from it meanwhile, and its connections are dead. Until it has met them again it knows of nobody
             // who has what its readers wait for.
             self.stalled_until = Some(now + times::GONE);
         }
         if late > times::PULSE {
-            self.grace_until = self.grace_until.max(Some(now + times::SILENCE)).max(self.stalled_until);
+            self.grace_until = self
+                .grace_until
+                .max(Some(now + times::SILENCE))
+                .max(self.stalled_until);
         }
     }
 
@@ -107,7 +131,10 @@ impl Awake {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::disallowed_methods, reason = "a test needs some instant to start at")]
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "a test needs some instant to start at"
+    )]
 
     use super::*;
 
@@ -118,7 +145,10 @@ mod tests {
         let has = |silence: &Silence, received, now| silence.has(member, |_| received, now);
         assert!(!has(&silence, 0, now));
         silence.begin(member, Some(7), now);
-        assert!(has(&silence, 7, now) && !has(&silence, 8, now), "it was late");
+        assert!(
+            has(&silence, 7, now) && !has(&silence, 8, now),
+            "it was late"
+        );
         assert!(!has(&silence, 7, now + times::STALE));
         silence.begin(member, None, now);
         assert!(has(&silence, 8, now), "its packets were no answer");
@@ -131,10 +161,18 @@ mod tests {
         let [one, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
         let mut packets = Packets::default();
         let received = |count: u64| move |node| if node == one { count } else { 5 };
-        assert_eq!(packets.since([one, other], received(1)), [], "nothing is known yet");
+        assert_eq!(
+            packets.since([one, other], received(1)),
+            [],
+            "nothing is known yet"
+        );
         assert_eq!(packets.since([one, other], received(2)), [one]);
         assert_eq!(packets.since([other], received(3)), []);
-        assert_eq!(packets.since([one], received(4)), [], "it was not looked at meanwhile");
+        assert_eq!(
+            packets.since([one], received(4)),
+            [],
+            "it was not looked at meanwhile"
+        );
     }
 
     #[test]
@@ -145,12 +183,18 @@ mod tests {
             now += Duration::from_millis(100) + late;
             awake.wake(now);
             awake.sleep(now + Duration::from_millis(100));
-            (awake.grace(now).map(|until| until - now), awake.stood_still(now))
+            (
+                awake.grace(now).map(|until| until - now),
+                awake.stood_still(now),
+            )
         };
         for _ in 0..100 {
             assert_eq!(step(&mut awake, Duration::ZERO), (None, false));
         }
-        assert_eq!(step(&mut awake, times::PULSE * 2), (Some(times::SILENCE), false));
+        assert_eq!(
+            step(&mut awake, times::PULSE * 2),
+            (Some(times::SILENCE), false)
+        );
         assert_eq!(step(&mut awake, times::GONE), (Some(times::GONE), true));
         for _ in 1..20 {
             assert!(step(&mut awake, Duration::ZERO).1);

@@ -21,7 +21,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use darter_tracker::{Event, EventBody, NodeId};
-use foca::{AccumulatingRuntime, Codec, Foca, Header, Message, OwnedNotification, PostcardCodec, State, Timer};
+use foca::{
+    AccumulatingRuntime, Codec, Foca, Header, Message, OwnedNotification, PostcardCodec, State,
+    Timer,
+};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -155,12 +158,22 @@ impl Membership {
         node: Arc<NodeKey>,
         mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
-        let me = Identity::of(&Member { id: node.id(), ..me }).member();
+        let me = Identity::of(&Member {
+            id: node.id(),
+            ..me
+        })
+        .member();
         let datagrams = Datagrams::new(keys.clone(), &mut rng)?;
         let (relay, accepted) = Relay::new(keys, me.id);
         let foca_rng = StdRng::from_rng(&mut rng);
         Ok(Self {
-            foca: Foca::with_custom_broadcast(Identity::of(&me), config::config(), foca_rng, PostcardCodec, relay),
+            foca: Foca::with_custom_broadcast(
+                Identity::of(&me),
+                config::config(),
+                foca_rng,
+                PostcardCodec,
+                relay,
+            ),
             seek: Seek::new(me.gossip),
             me,
             node,
@@ -196,8 +209,15 @@ impl Membership {
     /// This member and the others that are alive, each at the address where this host reaches it.
     #[must_use]
     pub fn roster(&self) -> Roster {
-        let members = self.members.iter().map(|(id, member)| (*id, self.paths.reached(member))).collect();
-        Roster { me: self.me, members }
+        let members = self
+            .members
+            .iter()
+            .map(|(id, member)| (*id, self.paths.reached(member)))
+            .collect();
+        Roster {
+            me: self.me,
+            members,
+        }
     }
 
     /// In which address families this host reaches others; both, until this is called. It never judges whom it cannot speak to.
@@ -230,10 +250,17 @@ impl Membership {
             return Err(PublishError::Backlog);
         }
         let sequence = self.sequence + 1;
-        let event = Event { author: self.me.id, epoch: self.node.signer().epoch, sequence, body };
+        let event = Event {
+            author: self.me.id,
+            epoch: self.node.signer().epoch,
+            sequence,
+            body,
+        };
         let signed = self.node.sign_event(event);
         let bytes = relay::encode(&signed).ok_or(PublishError::TooLong)?;
-        self.foca.add_broadcast(&bytes).map_err(|_| PublishError::TooLong)?;
+        self.foca
+            .add_broadcast(&bytes)
+            .map_err(|_| PublishError::TooLong)?;
         self.sequence = sequence;
         Ok(signed)
     }
@@ -273,7 +300,12 @@ impl Membership {
     ///
     /// # Errors
     /// Says why it was dropped; nothing changed then.
-    pub fn handle_datagram(&mut self, from: SocketAddr, datagram: &[u8], now: Instant) -> Result<(), DropReason> {
+    pub fn handle_datagram(
+        &mut self,
+        from: SocketAddr,
+        datagram: &[u8],
+        now: Instant,
+    ) -> Result<(), DropReason> {
         match self.datagrams.open(datagram, now, &mut self.rng) {
             Outcome::Deliver(plaintexts) => {
                 let mut result = Ok(());
@@ -291,7 +323,12 @@ impl Membership {
         }
     }
 
-    fn handle_plaintext(&mut self, from: SocketAddr, plaintext: &[u8], now: Instant) -> Result<(), DropReason> {
+    fn handle_plaintext(
+        &mut self,
+        from: SocketAddr,
+        plaintext: &[u8],
+        now: Instant,
+    ) -> Result<(), DropReason> {
         let read = match plaintext.split_first() {
             Some((&SWIM, message)) if self.is_full(now) => {
                 let message = self.without_newcomers(message)?;
@@ -314,13 +351,23 @@ impl Membership {
         if !reached(&header.src) {
             return Some(());
         }
-        let spoken_to =
-            if self.paths.families == Families::BOTH { None } else { Some(paths::only(plaintext, reached).ok()?) };
+        let spoken_to = if self.paths.families == Families::BOTH {
+            None
+        } else {
+            Some(paths::only(plaintext, reached).ok()?)
+        };
         let plaintext = spoken_to.as_deref().unwrap_or(plaintext);
         // Before foca tells the sender that it is dead: otherwise it would guess an epoch.
         self.tell_epoch(from, &header.src);
-        let redirected = if rest.is_empty() { self.redirect(header) } else { None };
-        let result = self.foca.handle_data(redirected.as_deref().unwrap_or(plaintext), &mut self.runtime);
+        let redirected = if rest.is_empty() {
+            self.redirect(header)
+        } else {
+            None
+        };
+        let result = self.foca.handle_data(
+            redirected.as_deref().unwrap_or(plaintext),
+            &mut self.runtime,
+        );
         let read = result.is_ok();
         self.settle(now, result);
         self.defend_address(now);
@@ -329,14 +376,17 @@ impl Membership {
 
     /// Answers a digest, and takes in what was told. Nothing is compared any more by one that leaves.
     fn handle_comparison(&mut self, from: SocketAddr, message: &[u8], now: Instant) -> Option<()> {
-        let (comparison, []) = postcard::take_from_bytes(message).ok()? else { return None };
+        let (comparison, []) = postcard::take_from_bytes(message).ok()? else {
+            return None;
+        };
         match comparison {
             Comparison::Digest { .. } if self.farewell.has_begun() => {}
             Comparison::Digest { sums, answer } => {
                 let known = self.known();
                 let bytes = MESSAGE_BYTES_MAX - TOLD_OVERHEAD_BYTES;
                 let differing = compare::differing(&sums, &known, bytes, &mut self.rng)?;
-                let ours = (!answer && !differing.is_empty()).then(|| compare::digest(&known, true));
+                let ours =
+                    (!answer && !differing.is_empty()).then(|| compare::digest(&known, true));
                 for said in differing.into_iter().chain(ours) {
                     self.compare(from, &said);
                 }
@@ -347,7 +397,9 @@ impl Membership {
                 if self.is_full(now) {
                     members.retain(|member| self.knows(member.id()));
                 }
-                let result = self.foca.apply_many(members.into_iter(), false, &mut self.runtime);
+                let result = self
+                    .foca
+                    .apply_many(members.into_iter(), false, &mut self.runtime);
                 self.settle(now, result);
                 self.defend_address(now);
             }
@@ -365,7 +417,11 @@ impl Membership {
     /// What is known of all members, dead ones and this one included.
     fn known(&self) -> Vec<foca::Member<Identity>> {
         let me = foca::Member::alive(Identity::of(&self.me));
-        self.foca.iter_membership_state().cloned().chain([me]).collect()
+        self.foca
+            .iter_membership_state()
+            .cloned()
+            .chain([me])
+            .collect()
     }
 
     /// A newcomer may know a seed by another address than the one that the seed advertises: a service's, or one of the other family.
@@ -383,11 +439,13 @@ impl Membership {
     /// foca ignores a member whose address is known with a higher epoch, since it takes it for a former process. If the member's clock
     /// went back, it is none: it is told which epoch it has to exceed.
     fn tell_epoch(&mut self, to: SocketAddr, speaker: &Identity) {
-        let at_address =
-            |known: &&foca::Member<Identity>| foca::Identity::addr(known.id()) == foca::Identity::addr(speaker);
+        let at_address = |known: &&foca::Member<Identity>| {
+            foca::Identity::addr(known.id()) == foca::Identity::addr(speaker)
+        };
         let known = self.foca.iter_membership_state().find(at_address);
         let ignored = |known: &&foca::Member<Identity>| {
-            known.id().node != speaker.node && foca::Identity::win_addr_conflict(known.id(), speaker)
+            known.id().node != speaker.node
+                && foca::Identity::win_addr_conflict(known.id(), speaker)
         };
         if let Some(told) = known.filter(ignored).and_then(compare::one) {
             self.compare(to, &told);
@@ -420,17 +478,25 @@ impl Membership {
 
     /// Where to send what.
     pub fn poll_transmit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
-        self.datagrams.poll().map(|(to, datagram)| (self.paths.to(to), datagram))
+        self.datagrams
+            .poll()
+            .map(|(to, datagram)| (self.paths.to(to), datagram))
     }
 
     /// When [`Self::handle_timer`] has something to do.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let seek = self.seek.due().filter(|_| !self.farewell.has_begun());
-        [self.timers.next(), self.hearsay.due(), self.rejoin.due(), self.farewell.due(), seek]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.timers.next(),
+            self.hearsay.due(),
+            self.rejoin.due(),
+            self.farewell.due(),
+            seek,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// What happened.
@@ -441,11 +507,18 @@ impl Membership {
     /// foca would declare a member down although it has refuted the suspicion, find that it cannot, and yet tell the
     /// living member that it is dead, which then rejoins for nothing.
     fn is_moot(&self, timer: &Timer<Identity>) -> bool {
-        let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else {
+        let Timer::ChangeSuspectToDown {
+            member_id,
+            incarnation,
+            ..
+        } = timer
+        else {
             return false;
         };
         !self.foca.iter_membership_state().any(|member| {
-            member.id() == member_id && member.state() == State::Suspect && member.incarnation() == *incarnation
+            member.id() == member_id
+                && member.state() == State::Suspect
+                && member.incarnation() == *incarnation
         })
     }
 
@@ -497,7 +570,10 @@ impl Membership {
 
     fn up(&mut self, member: Member) {
         // Two addresses under one name, or ours under another's address: one of them lies, and the first one stays.
-        let taken = self.members.get(&member.id).is_some_and(|known| known.gossip != member.gossip);
+        let taken = self
+            .members
+            .get(&member.id)
+            .is_some_and(|known| known.gossip != member.gossip);
         if !taken && member.id != self.me.id {
             self.hearsay.lives(member.id);
             self.members.insert(member.id, member);
@@ -506,7 +582,10 @@ impl Membership {
     }
 
     fn down(&mut self, member: &Member, now: Instant) {
-        let known = self.members.get(&member.id).is_some_and(|known| known.gossip == member.gossip);
+        let known = self
+            .members
+            .get(&member.id)
+            .is_some_and(|known| known.gossip == member.gossip);
         if known && !self.hearsay.doubts(member.id, now) {
             self.remove(member.id);
         }
@@ -520,7 +599,10 @@ impl Membership {
 
     /// A restarted member takes its old self's place; one that only changed its epoch stays, or is back.
     fn rename(&mut self, old: &Member, new: Member, now: Instant) {
-        let known = self.members.get(&old.id).is_some_and(|known| known.gossip == old.gossip);
+        let known = self
+            .members
+            .get(&old.id)
+            .is_some_and(|known| known.gossip == old.gossip);
         if !(known || old.id == new.id && self.hearsay.has_lost(old.id)) {
             return;
         }
@@ -529,7 +611,9 @@ impl Membership {
         }
         self.up(new);
         // It may be said to be dead under its new epoch before it could say that it lives.
-        let dead = |member: &foca::Member<Identity>| member.state() == State::Down && member.id().node == new.id;
+        let dead = |member: &foca::Member<Identity>| {
+            member.state() == State::Down && member.id().node == new.id
+        };
         if self.foca.iter_membership_state().any(dead) {
             self.hearsay.doubts(new.id, now);
         }
@@ -537,7 +621,11 @@ impl Membership {
 
     /// Another identity at our own address with a higher epoch would make the others ignore us: outdo it.
     fn defend_address(&mut self, now: Instant) {
-        if self.rejoin.due().is_none() && self.heard_epoch().is_some_and(|heard| heard >= self.me.epoch) {
+        if self.rejoin.due().is_none()
+            && self
+                .heard_epoch()
+                .is_some_and(|heard| heard >= self.me.epoch)
+        {
             self.plan_rejoin(now);
         }
     }
@@ -545,7 +633,10 @@ impl Membership {
     /// The epoch of whoever else claims this address.
     fn heard_epoch(&self) -> Option<u64> {
         let claims = self.foca.iter_membership_state().map(foca::Member::id);
-        claims.filter(|claim| foca::Identity::addr(*claim) == self.me.gossip).map(|claim| claim.epoch).max()
+        claims
+            .filter(|claim| foca::Identity::addr(*claim) == self.me.gossip)
+            .map(|claim| claim.epoch)
+            .max()
     }
 
     fn plan_rejoin(&mut self, now: Instant) {
@@ -556,25 +647,37 @@ impl Membership {
 
     fn rejoin(&mut self, now: Instant) {
         self.renew(now);
-        self.events.push_back(MembershipEvent::Rejoined { epoch: self.me.epoch });
+        self.events.push_back(MembershipEvent::Rejoined {
+            epoch: self.me.epoch,
+        });
     }
 
     /// Takes a new epoch, under which the others hear anew who this member is.
     fn renew(&mut self, now: Instant) {
-        self.me.epoch = self.rejoin.next_epoch(now, self.me.epoch, self.heard_epoch());
+        self.me.epoch = self
+            .rejoin
+            .next_epoch(now, self.me.epoch, self.heard_epoch());
         self.joined = false;
-        let result = self.foca.change_identity(Identity::of(&self.me), &mut self.runtime);
+        let result = self
+            .foca
+            .change_identity(Identity::of(&self.me), &mut self.runtime);
         self.settle(now, result);
         self.seek.hurry(now, &mut self.rng);
     }
 
     fn seek_others(&mut self, now: Instant) {
-        let live: BTreeSet<SocketAddr> = self.members.values().map(|member| self.paths.to(member.gossip)).collect();
+        let live: BTreeSet<SocketAddr> = self
+            .members
+            .values()
+            .map(|member| self.paths.to(member.gossip))
+            .collect();
         if let Some(partner) = self.seek.partner(&live, now, &mut self.rng) {
             let digest = compare::digest(&self.known(), false);
             self.compare(partner, &digest);
         }
-        let Some(mut targets) = self.seek.targets(self.joined, &live, now, &mut self.rng) else { return };
+        let Some(mut targets) = self.seek.targets(self.joined, &live, now, &mut self.rng) else {
+            return;
+        };
         if !self.joined {
             targets.extend(seek::pick(live, ANNOUNCE_TO_KNOWN, &mut self.rng));
         }

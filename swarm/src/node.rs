@@ -16,7 +16,9 @@ mod message;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use darter_tracker::{Bitmap, ErrorKind, Geometry, LeaseId, NodeId, PieceIndex, PieceRange, TaskId, TrackerError};
+use darter_tracker::{
+    Bitmap, ErrorKind, Geometry, LeaseId, NodeId, PieceIndex, PieceRange, TaskId, TrackerError,
+};
 
 use crate::home::Home;
 use crate::intake::Intake;
@@ -153,7 +155,9 @@ impl Node {
             wake: now,
         });
         let elsewhere = self.pulls.iter().map(|pull| pull.fetching).sum();
-        self.with(self.pulls.len() - 1, now, |pull| pull.task.handle_fetching_elsewhere(elsewhere, now));
+        self.with(self.pulls.len() - 1, now, |pull| {
+            pull.task.handle_fetching_elsewhere(elsewhere, now)
+        });
     }
 
     /// Has some or all of a task that it is not getting, for others.
@@ -176,7 +180,9 @@ impl Node {
         is_member: impl FnOnce(NodeId) -> bool,
         now: Instant,
     ) {
-        let (Some(pull), homes) = (self.find(id), self.homes(ranked, now)) else { return };
+        let (Some(pull), homes) = (self.find(id), self.homes(ranked, now)) else {
+            return;
+        };
         self.with(pull, now, |pull| pull.handle_members(homes, is_member, now));
     }
 
@@ -192,12 +198,19 @@ impl Node {
     /// To be called every [`crate::times::PULSE`]. `alive` tells from whom something has come.
     pub fn handle_pulse(&mut self, alive: impl Fn(NodeId) -> bool, now: Instant) {
         for pull in 0..self.pulls.len() {
-            self.pulls[pull].pull.handle_pulse(|debtors| debtors.into_iter().filter(|debtor| alive(*debtor)), now);
+            self.pulls[pull].pull.handle_pulse(
+                |debtors| debtors.into_iter().filter(|debtor| alive(*debtor)),
+                now,
+            );
             if !self.at(pull).is_complete() {
                 self.with(pull, now, |pull| pull.task.handle_timeout(now));
             }
         }
-        let watched = self.home.watched(now).into_iter().filter(|member| alive(*member));
+        let watched = self
+            .home
+            .watched(now)
+            .into_iter()
+            .filter(|member| alive(*member));
         self.home.handle_pulse(watched, now);
     }
 
@@ -206,7 +219,11 @@ impl Node {
     pub fn compare_homes(&mut self, rank: impl Fn(&TaskId) -> Vec<NodeId>, now: Instant) {
         for (to, news) in self.home.poll_news(now, rank) {
             let (task, number) = (news.task, self.number());
-            self.send(to, task, Message::Call(number, Box::new(Call::Compare(news))));
+            self.send(
+                to,
+                task,
+                Message::Call(number, Box::new(Call::Compare(news))),
+            );
         }
     }
 
@@ -231,7 +248,9 @@ impl Node {
                 }
                 self.send(from, id, Message::Offered(number, ours));
             }
-            (Message::Offered(number, theirs), Some(pull)) if self.pulls[pull].open.remove(&number).is_some() => {
+            (Message::Offered(number, theirs), Some(pull))
+                if self.pulls[pull].open.remove(&number).is_some() =>
+            {
                 // Who has everything says no more.
                 let whole = theirs.have.as_ref().is_some_and(Bitmap::is_full);
                 self.with(pull, now, |pull| {
@@ -241,15 +260,21 @@ impl Node {
                 });
             }
             (Message::Ask(holds), _) => self.asked(id, from, holds, now),
-            (Message::Turn(ticket, named), Some(pull)) => self.offered(pull, from, ticket, named, now),
+            (Message::Turn(ticket, named), Some(pull)) => {
+                self.offered(pull, from, ticket, named, now)
+            }
             (Message::NoTurn(why), Some(pull)) => {
-                self.with(pull, now, |pull| pull.task.handle_turn_failed(from, why, now));
+                self.with(pull, now, |pull| {
+                    pull.task.handle_turn_failed(from, why, now)
+                });
             }
             (Message::Leave, _) => self.end_turn_of(id, from, None, now),
             (Message::Pass(ticket), _) => self.handle_lapsed(ticket, now),
             (Message::Take(ticket, piece), _) => self.taken(id, from, ticket, piece, now),
             (Message::Cancel(piece), _) => self.end_turn_of(id, from, Some(piece), now),
-            (Message::NoPiece(piece, why), _) => self.handle_piece_failed(from, &id, piece, why, now),
+            (Message::NoPiece(piece, why), _) => {
+                self.handle_piece_failed(from, &id, piece, why, now)
+            }
             // An answer that nobody waits for any more, or about a task that nobody here is getting.
             _ => {}
         }
@@ -266,8 +291,12 @@ impl Node {
         match self.pulls[pull].open.remove(&number) {
             Some(Open::Call(_)) => {
                 self.silence.begin(by, None, now);
-                let error = TrackerError::Unreachable { reason: String::new() };
-                self.with(pull, now, |pull| pull.handle_reply(by, None, Reply::Failed(error), now));
+                let error = TrackerError::Unreachable {
+                    reason: String::new(),
+                };
+                self.with(pull, now, |pull| {
+                    pull.handle_reply(by, None, Reply::Failed(error), now)
+                });
             }
             Some(Open::Offer) => self.with(pull, now, |pull| pull.task.handle_unreachable(by, now)),
             None => {}
@@ -281,28 +310,59 @@ impl Node {
         }
     }
 
-    fn replied(&mut self, home: NodeId, pull: Option<usize>, number: u64, reply: Reply, now: Instant) {
+    fn replied(
+        &mut self,
+        home: NodeId,
+        pull: Option<usize>,
+        number: u64,
+        reply: Reply,
+        now: Instant,
+    ) {
         if let Reply::Compared(Some(news)) = reply {
             return self.home.handle_news(home, news, now);
         }
         let Some(pull) = pull else { return };
-        let Some(Open::Call(lease)) = self.pulls[pull].open.remove(&number) else { return };
+        let Some(Open::Call(lease)) = self.pulls[pull].open.remove(&number) else {
+            return;
+        };
         self.silence.end(home);
         self.with(pull, now, |pull| pull.handle_reply(home, lease, reply, now));
     }
 
     /// What this node says first in a session.
     fn offer(&self, id: TaskId) -> Box<Offer> {
-        let held = self.held(&id).map(|(geometry, have)| (geometry, have.clone())).unzip();
-        Box::new(Offer { task: id, geometry: held.0, have: held.1, home: None })
+        let held = self
+            .held(&id)
+            .map(|(geometry, have)| (geometry, have.clone()))
+            .unzip();
+        Box::new(Offer {
+            task: id,
+            geometry: held.0,
+            have: held.1,
+            home: None,
+        })
     }
 
     // === pieces that come ===
 
     /// Uses a turn if there is a place for what it brings, or leaves it to others.
-    fn offered(&mut self, pull: usize, from: NodeId, ticket: Ticket, named: Option<PieceIndex>, now: Instant) {
-        let Getting { pull: getting, places, .. } = &mut self.pulls[pull];
-        let (id, bytes) = (getting.task.id(), getting.task.geometry().piece_size().bytes());
+    fn offered(
+        &mut self,
+        pull: usize,
+        from: NodeId,
+        ticket: Ticket,
+        named: Option<PieceIndex>,
+        now: Instant,
+    ) {
+        let Getting {
+            pull: getting,
+            places,
+            ..
+        } = &mut self.pulls[pull];
+        let (id, bytes) = (
+            getting.task.id(),
+            getting.task.geometry().piece_size().bytes(),
+        );
         let room = self.intake.take(bytes);
         let piece = getting.task.handle_turn(from, named, room, now);
         match piece {
@@ -319,10 +379,19 @@ impl Node {
     }
 
     /// A piece has come from a peer. One that was cancelled meanwhile is dropped; tells whether it was not.
-    pub fn handle_piece(&mut self, from: NodeId, id: &TaskId, piece: PieceIndex, now: Instant) -> bool {
-        let pull = self.find(id).filter(|pull| self.pulls[*pull].places.contains(&(from, piece)));
+    pub fn handle_piece(
+        &mut self,
+        from: NodeId,
+        id: &TaskId,
+        piece: PieceIndex,
+        now: Instant,
+    ) -> bool {
+        let pull = self
+            .find(id)
+            .filter(|pull| self.pulls[*pull].places.contains(&(from, piece)));
         let Some(pull) = pull else { return false };
-        self.intake.came(self.at(pull).geometry().piece_length(piece), now);
+        self.intake
+            .came(self.at(pull).geometry().piece_length(piece), now);
         self.with(pull, now, |pull| pull.task.handle_piece(from, piece, now));
         self.leave_place(pull, from, piece, now);
         true
@@ -338,7 +407,9 @@ impl Node {
         now: Instant,
     ) {
         let Some(pull) = self.find(id) else { return };
-        self.with(pull, now, |pull| pull.task.handle_piece_failed(from, piece, why, now));
+        self.with(pull, now, |pull| {
+            pull.task.handle_piece_failed(from, piece, why, now)
+        });
         self.leave_place(pull, from, piece, now);
     }
 
@@ -350,7 +421,8 @@ impl Node {
     }
 
     fn free_place(&mut self, pull: usize, now: Instant) {
-        self.intake.release(self.at(pull).geometry().piece_size().bytes());
+        self.intake
+            .release(self.at(pull).geometry().piece_size().bytes());
         self.tell_of_room(now);
     }
 
@@ -379,10 +451,15 @@ impl Node {
         }
         let pull = &mut self.pulls[at].pull;
         if let Some(Progress { quarters, .. }) = pull.poll_progress(pull.task.is_complete()) {
-            self.outputs.push_back(Output::Announce(pull.task.id(), quarters));
+            self.outputs
+                .push_back(Output::Announce(pull.task.id(), quarters));
         }
         self.share_the_fetching(at, now);
-        let Getting { pull: Pull { task, .. }, wake, .. } = &mut self.pulls[at];
+        let Getting {
+            pull: Pull { task, .. },
+            wake,
+            ..
+        } = &mut self.pulls[at];
         *wake = task.poll_timeout(now);
         if task.is_starved() {
             self.intake.wait(at, task.geometry().piece_size().bytes());
@@ -396,10 +473,16 @@ impl Node {
         let task = self.at(at);
         let id = task.id();
         match action {
-            Action::Register { home, request } => self.call(at, home, None, Call::Register(request)),
+            Action::Register { home, request } => {
+                self.call(at, home, None, Call::Register(request))
+            }
             Action::Pull { home, request } => self.call(at, home, None, Call::PullPiece(request)),
-            Action::Report { home, request } => self.call(at, home, request.lease, Call::ReportPiece(request)),
-            Action::Blame { home, request } => self.call(at, home, None, Call::ReportError(request)),
+            Action::Report { home, request } => {
+                self.call(at, home, request.lease, Call::ReportPiece(request))
+            }
+            Action::Blame { home, request } => {
+                self.call(at, home, None, Call::ReportError(request))
+            }
             Action::Connect { peer } => {
                 let (offer, number) = (self.offer(id), self.number());
                 self.pulls[at].open.insert(number, Open::Offer);
@@ -411,15 +494,25 @@ impl Node {
                 self.leave_place(at, peer, piece, now);
                 self.send(peer, id, Message::Cancel(piece));
             }
-            Action::Have { peers, pieces } => self.outputs.push_back(Output::Have { peers, task: id, pieces }),
-            Action::Fetch { .. } | Action::ReadOn { .. } | Action::Stop { .. } | Action::CountFallback(_) => {
+            Action::Have { peers, pieces } => self.outputs.push_back(Output::Have {
+                peers,
+                task: id,
+                pieces,
+            }),
+            Action::Fetch { .. }
+            | Action::ReadOn { .. }
+            | Action::Stop { .. }
+            | Action::CountFallback(_) => {
                 self.outputs.push_back(Output::Registry(id, action));
             }
         }
     }
 
     fn call(&mut self, at: usize, home: NodeId, lease: Option<LeaseId>, call: Call) {
-        let (id, message) = (self.at(at).id(), Message::Call(self.number(), Box::new(call)));
+        let (id, message) = (
+            self.at(at).id(),
+            Message::Call(self.number(), Box::new(call)),
+        );
         if let Some(number) = message.awaited() {
             self.pulls[at].open.insert(number, Open::Call(lease));
         }
@@ -434,9 +527,15 @@ impl Node {
             return;
         }
         for other in (0..self.pulls.len()).filter(|other| *other != at) {
-            let others = self.pulls.iter().enumerate().filter(|(pull, _)| *pull != other);
+            let others = self
+                .pulls
+                .iter()
+                .enumerate()
+                .filter(|(pull, _)| *pull != other);
             let elsewhere = others.map(|(_, pull)| pull.fetching).sum();
-            self.with(other, now, |pull| pull.task.handle_fetching_elsewhere(elsewhere, now));
+            self.with(other, now, |pull| {
+                pull.task.handle_fetching_elsewhere(elsewhere, now)
+            });
         }
     }
 
@@ -456,11 +555,15 @@ impl Node {
     /// How a task is cut, and what is here of it.
     fn held(&self, id: &TaskId) -> Option<(Geometry, &Bitmap)> {
         let kept = || self.kept.get(id).map(|(geometry, have)| (*geometry, have));
-        self.task(id).map(|task| (task.geometry(), task.have())).or_else(kept)
+        self.task(id)
+            .map(|task| (task.geometry(), task.have()))
+            .or_else(kept)
     }
 
     fn find(&self, id: &TaskId) -> Option<usize> {
-        self.pulls.iter().position(|getting| getting.pull.task.id() == *id)
+        self.pulls
+            .iter()
+            .position(|getting| getting.pull.task.id() == *id)
     }
 
     /// The members to ask about a task: of those in rank the ones that answer.

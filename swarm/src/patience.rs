@@ -43,7 +43,8 @@ impl Patience {
         }
         let known = self.recent.get(&peer).copied().unwrap_or_default();
         // Short gaps are everyday. A very long one is no crowded link: the peer stood still, and whoever waits has gone elsewhere.
-        if gap < times::PULSE || gap > times::GONE || gap <= known || self.recent.len() >= PEERS_MAX {
+        if gap < times::PULSE || gap > times::GONE || gap <= known || self.recent.len() >= PEERS_MAX
+        {
             return over;
         }
         self.begun.get_or_insert(now);
@@ -70,7 +71,8 @@ impl Patience {
 
     /// Forgets those whose return would prove nothing any more.
     pub(crate) fn forget_the_gone(&mut self, now: Instant) {
-        self.given_up.retain(|_, last| now.saturating_duration_since(*last) <= times::GONE);
+        self.given_up
+            .retain(|_, last| now.saturating_duration_since(*last) <= times::GONE);
     }
 
     fn share(&mut self) {
@@ -86,7 +88,11 @@ impl Patience {
 
     /// After what silence `peer` is given up, where `least` would do on an idle network.
     pub(crate) fn with(&self, peer: NodeId, least: Duration) -> Duration {
-        let own = [&self.recent, &self.before].into_iter().filter_map(|gaps| gaps.get(&peer)).max().copied();
+        let own = [&self.recent, &self.before]
+            .into_iter()
+            .filter_map(|gaps| gaps.get(&peer))
+            .max()
+            .copied();
         let longest = own.unwrap_or_default().max(self.shared);
         // Half as long again: the next gap may be longer than any before.
         (longest + longest / 2).min(times::GONE).max(least)
@@ -113,7 +119,11 @@ mod tests {
         assert_eq!(patience.with(peer(1), LEAST), LEAST, "that is everyday");
         patience.note(peer(1), Duration::from_secs(1), now);
         assert_eq!(patience.with(peer(1), LEAST), Duration::from_millis(1500));
-        assert_eq!(patience.with(peer(2), LEAST), LEAST, "it says nothing of others");
+        assert_eq!(
+            patience.with(peer(2), LEAST),
+            LEAST,
+            "it says nothing of others"
+        );
         patience.note(peer(2), Duration::from_millis(400), now);
         assert_eq!(patience.with(peer(3), LEAST), Duration::from_millis(600));
         assert_eq!(patience.with(peer(1), LEAST), Duration::from_millis(1500));
@@ -126,7 +136,11 @@ mod tests {
         assert_eq!(patience.with(peer(1), LEAST), LEAST, "it stood still");
         patience.note(peer(1), times::GONE, now);
         assert_eq!(patience.with(peer(1), LEAST), times::GONE);
-        assert_eq!(patience.with(peer(1), times::GONE * 2), times::GONE * 2, "never less than was asked for");
+        assert_eq!(
+            patience.with(peer(1), times::GONE * 2),
+            times::GONE * 2,
+            "never less than was asked for"
+        );
         for _ in 0..3 {
             now += times::MEMORY;
             patience.note(peer(9), times::PULSE, now);

@@ -47,7 +47,13 @@ impl Pull {
     /// left out.
     #[must_use]
     pub fn new(task: Task, alone: bool) -> Self {
-        Self { task, alone, sessions: BTreeMap::new(), advertises: false, advertised: None }
+        Self {
+            task,
+            alone,
+            sessions: BTreeMap::new(),
+            advertises: false,
+            advertised: None,
+        }
     }
 
     /// Whether peers are left out.
@@ -60,9 +66,19 @@ impl Pull {
 
     /// A home answered a call, which named `lease` if it was a ReportPiece. A home that cuts the task differently ends the
     /// dealings with peers: pieces of another size cannot be exchanged.
-    pub fn handle_reply(&mut self, home: NodeId, lease: Option<LeaseId>, reply: Reply, now: Instant) {
+    pub fn handle_reply(
+        &mut self,
+        home: NodeId,
+        lease: Option<LeaseId>,
+        reply: Reply,
+        now: Instant,
+    ) {
         match reply {
-            Reply::Registered(response) if response.geometry.is_some_and(|theirs| theirs != self.task.geometry()) => {
+            Reply::Registered(response)
+                if response
+                    .geometry
+                    .is_some_and(|theirs| theirs != self.task.geometry()) =>
+            {
                 tracing::warn!(task = %self.task.id(), %home, "others cut the blob differently, going on alone");
                 self.alone = true;
                 self.task.handle_homes(Vec::new(), now);
@@ -82,7 +98,12 @@ impl Pull {
     }
 
     /// Members have come or gone, and `homes` are those to ask now.
-    pub fn handle_members(&mut self, homes: Vec<NodeId>, is_member: impl FnOnce(NodeId) -> bool, now: Instant) {
+    pub fn handle_members(
+        &mut self,
+        homes: Vec<NodeId>,
+        is_member: impl FnOnce(NodeId) -> bool,
+        now: Instant,
+    ) {
         if !self.alone {
             let present_is_member = self.task.registered_home().is_some_and(is_member);
             self.task.handle_members(homes, present_is_member, now);
@@ -102,7 +123,11 @@ impl Pull {
     /// What the cluster is to be told now. `whole` says that everything is held and matches its digest: before that the last
     /// quarter does not count.
     pub fn poll_progress(&mut self, whole: bool) -> Option<Progress> {
-        let quarters = if whole { QUARTERS_ALL } else { quarters(self.task.have()).min(QUARTERS_ALL - 1) };
+        let quarters = if whole {
+            QUARTERS_ALL
+        } else {
+            quarters(self.task.have()).min(QUARTERS_ALL - 1)
+        };
         if !self.advertises || self.advertised.is_some_and(|before| quarters <= before) {
             return None;
         }
@@ -115,8 +140,11 @@ impl Pull {
     /// A peer begins a session; tells whether it is used.
     pub fn handle_offer(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
         let known = self.sessions.get(&peer).copied().unwrap_or_default();
-        let fits = offer.geometry.is_none_or(|theirs| theirs == self.task.geometry());
-        let full = known >= SESSIONS_PER_PEER || self.sessions.values().sum::<usize>() >= NEIGHBOURS_MAX;
+        let fits = offer
+            .geometry
+            .is_none_or(|theirs| theirs == self.task.geometry());
+        let full =
+            known >= SESSIONS_PER_PEER || self.sessions.values().sum::<usize>() >= NEIGHBOURS_MAX;
         if self.alone || !fits || full {
             if known == 0 {
                 self.task.handle_neighbour_gone(peer, false, now);
@@ -124,7 +152,9 @@ impl Pull {
             return false;
         }
         self.sessions.insert(peer, known + 1);
-        let have = offer.have.unwrap_or_else(|| Bitmap::new(self.task.geometry().pieces()));
+        let have = offer
+            .have
+            .unwrap_or_else(|| Bitmap::new(self.task.geometry().pieces()));
         self.task.handle_neighbour_up(peer, have, now);
         true
     }
@@ -166,10 +196,15 @@ impl Pull {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::disallowed_methods, reason = "a test needs some instant to start at")]
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "a test needs some instant to start at"
+    )]
     #![allow(clippy::unwrap_used)]
 
-    use darter_tracker::{Digest, Geometry, LeaseState, PieceIndex, PieceSize, ReportPieceResponse, TaskId};
+    use darter_tracker::{
+        Digest, Geometry, LeaseState, PieceIndex, PieceSize, ReportPieceResponse, TaskId,
+    };
 
     use super::*;
 
@@ -181,11 +216,19 @@ mod tests {
     fn pull(now: Instant) -> Pull {
         let geometry = Geometry::new(8 << 20, PieceSize::new(1 << 20).unwrap()).unwrap();
         let id = TaskId::blob(Digest::Sha256([7; 32]));
-        Pull::new(Task::new(id, geometry, Bitmap::new(8), vec![node(9)], 1, now), false)
+        Pull::new(
+            Task::new(id, geometry, Bitmap::new(8), vec![node(9)], 1, now),
+            false,
+        )
     }
 
     fn offer(pull: &Pull) -> Offer {
-        Offer { task: pull.task.id(), geometry: Some(pull.task.geometry()), have: None, home: None }
+        Offer {
+            task: pull.task.id(),
+            geometry: Some(pull.task.geometry()),
+            have: None,
+            home: None,
+        }
     }
 
     #[test]
@@ -195,14 +238,28 @@ mod tests {
         let offer = offer(&pull);
         let used = [0; 3].map(|_| pull.handle_offer(node(1), offer.clone(), now));
         assert_eq!(used, [true, true, false]);
-        pull.task.handle_have(node(1), &[darter_tracker::PieceRange { first: PieceIndex(3), count: 1 }], now);
+        pull.task.handle_have(
+            node(1),
+            &[darter_tracker::PieceRange {
+                first: PieceIndex(3),
+                count: 1,
+            }],
+            now,
+        );
         pull.handle_session_ended(node(1), false, now);
         assert!(pull.task.is_offered(PieceIndex(3)));
         pull.handle_session_ended(node(1), false, now);
         assert!(!pull.task.is_offered(PieceIndex(3)));
         let other = Geometry::new(8 << 20, PieceSize::new(1 << 19).unwrap());
         assert!(
-            !pull.handle_offer(node(2), Offer { geometry: other.ok(), ..offer }, now),
+            !pull.handle_offer(
+                node(2),
+                Offer {
+                    geometry: other.ok(),
+                    ..offer
+                },
+                now
+            ),
             "it cuts the blob differently"
         );
     }
@@ -212,15 +269,36 @@ mod tests {
         let now = Instant::now();
         let mut pull = pull(now);
         assert_eq!(pull.poll_progress(false), None);
-        let reported = ReportPieceResponse { lease: LeaseState::Over, advertise: true };
+        let reported = ReportPieceResponse {
+            lease: LeaseState::Over,
+            advertise: true,
+        };
         pull.handle_reply(node(9), None, Reply::Reported(reported), now);
-        assert_eq!(pull.poll_progress(false), Some(Progress { first: true, quarters: 0 }));
+        assert_eq!(
+            pull.poll_progress(false),
+            Some(Progress {
+                first: true,
+                quarters: 0
+            })
+        );
         for piece in 0..8 {
             pull.task.handle_piece(node(1), PieceIndex(piece), now);
         }
-        assert_eq!(pull.poll_progress(false), Some(Progress { first: false, quarters: 3 }));
+        assert_eq!(
+            pull.poll_progress(false),
+            Some(Progress {
+                first: false,
+                quarters: 3
+            })
+        );
         assert_eq!(pull.poll_progress(false), None);
-        assert_eq!(pull.poll_progress(true), Some(Progress { first: false, quarters: 4 }));
+        assert_eq!(
+            pull.poll_progress(true),
+            Some(Progress {
+                first: false,
+                quarters: 4
+            })
+        );
         assert_eq!(pull.poll_progress(true), None);
     }
 }

@@ -21,7 +21,12 @@ struct Entry<V> {
 
 impl<K: Ord + Clone, V> Recent<K, V> {
     pub(crate) fn new(max: usize) -> Self {
-        Self { entries: BTreeMap::new(), order: BTreeMap::new(), uses: 0, max }
+        Self {
+            entries: BTreeMap::new(),
+            order: BTreeMap::new(),
+            uses: 0,
+            max,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -48,14 +53,22 @@ impl<K: Ord + Clone, V> Recent<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<(K, V)> {
         self.uses += 1;
         self.order.insert(self.uses, key.clone());
-        if let Some(before) = self.entries.insert(key, Entry { used: self.uses, value }) {
+        if let Some(before) = self.entries.insert(
+            key,
+            Entry {
+                used: self.uses,
+                value,
+            },
+        ) {
             self.order.remove(&before.used);
         }
         if self.entries.len() <= self.max {
             return None;
         }
         let (_, oldest) = self.order.pop_first()?;
-        self.entries.remove_entry(&oldest).map(|(key, entry)| (key, entry.value))
+        self.entries
+            .remove_entry(&oldest)
+            .map(|(key, entry)| (key, entry.value))
     }
 
     /// Counts as a use. What had to go to make room is dropped.
@@ -69,7 +82,10 @@ impl<K: Ord + Clone, V> Recent<K, V> {
         self.uses += 1;
         let used = self.uses;
         self.order.insert(used, key.clone());
-        let entry = self.entries.entry(key).or_insert_with(|| Entry { used, value: make() });
+        let entry = self.entries.entry(key).or_insert_with(|| Entry {
+            used,
+            value: make(),
+        });
         if entry.used != used {
             self.order.remove(&entry.used);
             entry.used = used;
@@ -90,7 +106,10 @@ impl<K: Ord + Clone, V> Recent<K, V> {
 
     /// Every entry, least recently used first.
     pub(crate) fn oldest_first(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.order.values().filter_map(|key| self.entries.get_key_value(key)).map(|(key, entry)| (key, &entry.value))
+        self.order
+            .values()
+            .filter_map(|key| self.entries.get_key_value(key))
+            .map(|(key, entry)| (key, &entry.value))
     }
 }
 
@@ -108,7 +127,10 @@ mod tests {
         assert_eq!(recent.insert("a", 4), None);
         assert_eq!(recent.insert("d", 5), Some(("c", 3)));
         assert_eq!(recent.remove(&"a"), Some(4));
-        assert_eq!((recent.len(), recent.peek(&"d"), recent.peek(&"a")), (1, Some(&5), None));
+        assert_eq!(
+            (recent.len(), recent.peek(&"d"), recent.peek(&"a")),
+            (1, Some(&5), None)
+        );
         assert_eq!(recent.order.len(), 1);
     }
 }

@@ -7,8 +7,10 @@ use darter_tracker::{NodeId, Role, TaskId};
 /// The members in the order in which they are home for `task`: all seeds before all nodes, each by falling weight.
 #[must_use]
 pub fn order(task: &TaskId, members: impl IntoIterator<Item = (NodeId, Role)>) -> Vec<NodeId> {
-    let mut ranked: Vec<_> =
-        members.into_iter().map(|(node, role)| (role == Role::Seed, weight(task, node), node)).collect();
+    let mut ranked: Vec<_> = members
+        .into_iter()
+        .map(|(node, role)| (role == Role::Seed, weight(task, node), node))
+        .collect();
     ranked.sort_unstable_by(|a, b| b.cmp(a));
     ranked.into_iter().map(|(_, _, node)| node).collect()
 }

@@ -63,8 +63,10 @@ impl Accepts {
     /// else does.
     #[must_use]
     pub fn new<'a>(values: impl IntoIterator<Item = &'a str>) -> Self {
-        let ranges =
-            values.into_iter().flat_map(|value| value.split(',')).map(|range| range.trim().to_ascii_lowercase());
+        let ranges = values
+            .into_iter()
+            .flat_map(|value| value.split(','))
+            .map(|range| range.trim().to_ascii_lowercase());
         let ranges: BTreeSet<String> = ranges.filter(|range| !range.is_empty()).collect();
         Self(hash("darter accept v1", ranges.iter().map(String::as_str)))
     }
@@ -80,7 +82,9 @@ impl Accepts {
 fn hash<'a>(domain: &str, parts: impl IntoIterator<Item = &'a str>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key(domain);
     for part in parts {
-        hasher.update(&(part.len() as u64).to_le_bytes()).update(part.as_bytes());
+        hasher
+            .update(&(part.len() as u64).to_le_bytes())
+            .update(part.as_bytes());
     }
     *hasher.finalize().as_bytes()
 }
@@ -187,26 +191,45 @@ struct Asker {
 
 impl Default for Tags {
     fn default() -> Self {
-        Self { tags: Recent::new(TAGS_MAX) }
+        Self {
+            tags: Recent::new(TAGS_MAX),
+        }
     }
 }
 
 impl Tags {
     /// Answers `from`, to whom an answer is of use that is younger than `fresh`. One who is told to ask the registry has
     /// [`times::GONE`] to tell what comes of it; after that another is.
-    pub fn ask(&mut self, from: NodeId, tag: TagId, accepts: Accepts, fresh: Duration, now: Instant) -> TagAnswer {
-        let known = self.tags.get_or_insert_with(tag, Tag::new).accepts.get_or_insert_with(accepts, Known::default);
+    pub fn ask(
+        &mut self,
+        from: NodeId,
+        tag: TagId,
+        accepts: Accepts,
+        fresh: Duration,
+        now: Instant,
+    ) -> TagAnswer {
+        let known = self
+            .tags
+            .get_or_insert_with(tag, Tag::new)
+            .accepts
+            .get_or_insert_with(accepts, Known::default);
         if let Some((meaning, age)) = known.held.as_ref().and_then(|held| held.within(fresh, now)) {
             return TagAnswer::Means { meaning, age };
         }
         match &mut known.asker {
             Some(asker) if now.saturating_duration_since(asker.since) < times::GONE => {
-                let retry_after = times::PER_MEMBER.saturating_mul(asker.waiting).clamp(times::MOMENT, times::SILENCE);
+                let retry_after = times::PER_MEMBER
+                    .saturating_mul(asker.waiting)
+                    .clamp(times::MOMENT, times::SILENCE);
                 asker.waiting = asker.waiting.saturating_add(1);
                 TagAnswer::Wait { retry_after }
             }
             asker => {
-                *asker = Some(Asker { node: from, since: now, waiting: 0 });
+                *asker = Some(Asker {
+                    node: from,
+                    since: now,
+                    waiting: 0,
+                });
                 TagAnswer::Ask
             }
         }
@@ -214,36 +237,69 @@ impl Tags {
 
     /// What a tag means and how old the answer is, if that is younger than `fresh`.
     #[must_use]
-    pub fn meaning(&self, tag: TagId, accepts: Accepts, fresh: Duration, now: Instant) -> Option<(Meaning, Duration)> {
-        self.tags.peek(&tag)?.accepts.peek(&accepts)?.held.as_ref()?.within(fresh, now)
+    pub fn meaning(
+        &self,
+        tag: TagId,
+        accepts: Accepts,
+        fresh: Duration,
+        now: Instant,
+    ) -> Option<(Meaning, Duration)> {
+        self.tags
+            .peek(&tag)?
+            .accepts
+            .peek(&accepts)?
+            .held
+            .as_ref()?
+            .within(fresh, now)
     }
 
     /// Takes in what `from` has learnt. Of two answers the younger one counts, and none that is older than the last
     /// [`TagNews::Forget`].
     pub fn tell(&mut self, from: NodeId, tag: TagId, news: TagNews, now: Instant) {
         match news {
-            TagNews::Means { accepts, meaning, age } => {
+            TagNews::Means {
+                accepts,
+                meaning,
+                age,
+            } => {
                 if age >= TTL_MAX || meaning.length == 0 || meaning.length > LENGTH_MAX {
                     return;
                 }
                 let tag = self.tags.get_or_insert_with(tag, Tag::new);
-                let outdated = tag.forgotten.is_some_and(|at| now.saturating_duration_since(at) <= age);
+                let outdated = tag
+                    .forgotten
+                    .is_some_and(|at| now.saturating_duration_since(at) <= age);
                 let known = tag.accepts.get_or_insert_with(accepts, Known::default);
                 let younger = known.held.as_ref().is_none_or(|held| age < held.age(now));
                 if younger && !outdated {
-                    known.held = Some(Held { meaning, told: now, age });
+                    known.held = Some(Held {
+                        meaning,
+                        told: now,
+                        age,
+                    });
                     known.asker = None;
                 } else {
                     known.no_longer_asks(from);
                 }
             }
             TagNews::Failed { accepts } => {
-                let known = self.tags.get_mut(&tag).and_then(|tag| tag.accepts.get_mut(&accepts));
-                known.into_iter().for_each(|known| known.no_longer_asks(from));
+                let known = self
+                    .tags
+                    .get_mut(&tag)
+                    .and_then(|tag| tag.accepts.get_mut(&accepts));
+                known
+                    .into_iter()
+                    .for_each(|known| known.no_longer_asks(from));
             }
             // Also of one that is not known: somebody may be about to tell what it meant before.
             TagNews::Forget => {
-                self.tags.insert(tag, Tag { forgotten: Some(now), ..Tag::new() });
+                self.tags.insert(
+                    tag,
+                    Tag {
+                        forgotten: Some(now),
+                        ..Tag::new()
+                    },
+                );
             }
         }
     }
@@ -251,7 +307,10 @@ impl Tags {
 
 impl Tag {
     fn new() -> Self {
-        Self { accepts: Recent::new(ACCEPTS_MAX), forgotten: None }
+        Self {
+            accepts: Recent::new(ACCEPTS_MAX),
+            forgotten: None,
+        }
     }
 }
 
@@ -263,7 +322,8 @@ impl Known {
 
 impl Held {
     fn age(&self, now: Instant) -> Duration {
-        self.age.saturating_add(now.saturating_duration_since(self.told))
+        self.age
+            .saturating_add(now.saturating_duration_since(self.told))
     }
 
     fn within(&self, fresh: Duration, now: Instant) -> Option<(Meaning, Duration)> {

@@ -35,8 +35,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use darter_tracker::{
-    Bitmap, ClientErrorRequest, ErrorKind, Geometry, LeaseId, LeaseState, NodeId, PieceIndex, PieceRange,
-    PullPieceResponse, RegisterResponse, ReportPieceResponse, TaskId, TrackerError,
+    Bitmap, ClientErrorRequest, ErrorKind, Geometry, LeaseId, LeaseState, NodeId, PieceIndex,
+    PieceRange, PullPieceResponse, RegisterResponse, ReportPieceResponse, TaskId, TrackerError,
 };
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -94,7 +94,14 @@ impl Task {
     /// node itself, since a node that reaches nobody is its own home. Where there are none, nobody is asked and
     /// everything comes from the registry. `seed` feeds the tie-breaks.
     #[must_use]
-    pub fn new(id: TaskId, geometry: Geometry, have: Bitmap, homes: Vec<NodeId>, seed: u64, now: Instant) -> Self {
+    pub fn new(
+        id: TaskId,
+        geometry: Geometry,
+        have: Bitmap,
+        homes: Vec<NodeId>,
+        seed: u64,
+        now: Instant,
+    ) -> Self {
         let mut task = Self {
             id,
             tuning: Tuning::DEFAULT,
@@ -141,7 +148,9 @@ impl Task {
 
     /// Who is dealt with, and which pieces each of them offers.
     pub fn neighbours(&self) -> impl Iterator<Item = (NodeId, &Bitmap)> {
-        self.neighbours.iter().map(|(peer, neighbour)| (*peer, neighbour.offered()))
+        self.neighbours
+            .iter()
+            .map(|(peer, neighbour)| (*peer, neighbour.offered()))
     }
 
     /// The member that is asked at present.
@@ -169,16 +178,27 @@ impl Task {
 
     /// When to call [`Self::handle_timeout`] if nothing happens before.
     pub fn poll_timeout(&mut self, now: Instant) -> Instant {
-        let deadline = self.alarm.deadline().unwrap_or_else(|| self.next_deadline(now));
+        let deadline = self
+            .alarm
+            .deadline()
+            .unwrap_or_else(|| self.next_deadline(now));
         self.alarm.set(deadline)
     }
 
     // === inputs: the home ===
 
     /// The home answered a Register.
-    pub(crate) fn handle_registered(&mut self, home: NodeId, response: &RegisterResponse, now: Instant) {
+    pub(crate) fn handle_registered(
+        &mut self,
+        home: NodeId,
+        response: &RegisterResponse,
+        now: Instant,
+    ) {
         let began_since = |sent| self.origin.began_since(sent);
-        if self.link.registered(home, self.pieces.held(), began_since, now) {
+        if self
+            .link
+            .registered(home, self.pieces.held(), began_since, now)
+        {
             self.begin_whole(&response.leases, now);
             let stopped = self.origin.rebind(home, &response.leases);
             self.actions.extend(stopped);
@@ -188,7 +208,12 @@ impl Task {
     }
 
     /// The home answered a PullPiece.
-    pub(crate) fn handle_pulled(&mut self, home: NodeId, response: PullPieceResponse, now: Instant) {
+    pub(crate) fn handle_pulled(
+        &mut self,
+        home: NodeId,
+        response: PullPieceResponse,
+        now: Instant,
+    ) {
         let current = self.link.pulled(home, now);
         match response {
             // Anything that a former home says is moot. A lease of its lapses; it is taken back at once by one that is asked again.
@@ -199,10 +224,16 @@ impl Task {
             }
             PullPieceResponse::Pieces(sources) => {
                 self.meet_sources(&sources, now);
-                self.link.pulls.names_peers(&sources, self.tuning.named_pause, now);
+                self.link
+                    .pulls
+                    .names_peers(&sources, self.tuning.named_pause, now);
                 self.link.pull_at(now + times::PULSE);
             }
-            PullPieceResponse::Wait { retry_after, neighbours, paused } => {
+            PullPieceResponse::Wait {
+                retry_after,
+                neighbours,
+                paused,
+            } => {
                 self.origin.pause(paused.0, now);
                 self.meet(&neighbours, now);
                 let pause = retry_after.clamp(times::MOMENT, times::GONE);
@@ -245,7 +276,11 @@ impl Task {
 
     /// A piece came from a peer and is stored.
     pub fn handle_piece(&mut self, peer: NodeId, piece: PieceIndex, now: Instant) {
-        if let Some(since) = self.neighbours.get_mut(&peer).and_then(|neighbour| neighbour.delivered(piece)) {
+        if let Some(since) = self
+            .neighbours
+            .get_mut(&peer)
+            .and_then(|neighbour| neighbour.delivered(piece))
+        {
             self.stranded.came(now.saturating_duration_since(since));
         }
         self.arrived(piece, now);
@@ -256,16 +291,35 @@ impl Task {
     /// that were given up as silent.
     #[must_use]
     pub(crate) fn debtors(&self) -> Vec<NodeId> {
-        let asked = self.neighbours.iter().filter(|(_, neighbour)| !neighbour.owes_nothing()).map(|(peer, _)| *peer);
-        asked.chain(self.link.debtor()).chain(self.patience.given_up()).collect()
+        let asked = self
+            .neighbours
+            .iter()
+            .filter(|(_, neighbour)| !neighbour.owes_nothing())
+            .map(|(peer, _)| *peer);
+        asked
+            .chain(self.link.debtor())
+            .chain(self.patience.given_up())
+            .collect()
     }
 
     /// Something has come from a member that owes an answer, so it is alive.
     pub(crate) fn handle_alive(&mut self, peer: NodeId, now: Instant) {
-        let waited = self.neighbours.get_mut(&peer).and_then(|neighbour| neighbour.heard(now));
-        let last = [waited, self.link.heard(peer, now), self.patience.take_back(peer)].into_iter().flatten().min();
+        let waited = self
+            .neighbours
+            .get_mut(&peer)
+            .and_then(|neighbour| neighbour.heard(now));
+        let last = [
+            waited,
+            self.link.heard(peer, now),
+            self.patience.take_back(peer),
+        ]
+        .into_iter()
+        .flatten()
+        .min();
         if let Some(last) = last
-            && self.patience.note(peer, now.saturating_duration_since(last), now)
+            && self
+                .patience
+                .note(peer, now.saturating_duration_since(last), now)
         {
             for (peer, neighbour) in &mut self.neighbours {
                 neighbour.set_silence(self.patience.with(*peer, times::SILENCE));
@@ -275,8 +329,16 @@ impl Task {
     }
 
     /// A peer did not give a piece. `kind` is `None` if it was merely busy.
-    pub fn handle_piece_failed(&mut self, peer: NodeId, piece: PieceIndex, kind: Option<ErrorKind>, now: Instant) {
-        let Some(neighbour) = self.neighbours.get_mut(&peer) else { return };
+    pub fn handle_piece_failed(
+        &mut self,
+        peer: NodeId,
+        piece: PieceIndex,
+        kind: Option<ErrorKind>,
+        now: Instant,
+    ) {
+        let Some(neighbour) = self.neighbours.get_mut(&peer) else {
+            return;
+        };
         // An answer to a request that was cancelled or has timed out says nothing new.
         if !neighbour.fail(piece, kind, now, &mut self.rng) {
             return;
@@ -289,7 +351,14 @@ impl Task {
             self.forget_offers(peer);
         }
         if let Some(kind) = kind {
-            self.blame(peer, vec![PieceRange { first: piece, count: 1 }], kind);
+            self.blame(
+                peer,
+                vec![PieceRange {
+                    first: piece,
+                    count: 1,
+                }],
+                kind,
+            );
         }
         self.advance(now);
     }
@@ -352,7 +421,11 @@ impl Task {
 
     /// A client of this node waits for `piece`.
     pub fn handle_reader(&mut self, reader: ReaderId, piece: PieceIndex, now: Instant) {
-        let waiting = self.readers.waiting.entry(reader).or_insert(Waiting { piece, since: now });
+        let waiting = self
+            .readers
+            .waiting
+            .entry(reader)
+            .or_insert(Waiting { piece, since: now });
         if waiting.piece != piece {
             *waiting = Waiting { piece, since: now };
         }
@@ -384,7 +457,8 @@ impl Task {
     fn arrived(&mut self, piece: PieceIndex, now: Instant) {
         for (peer, neighbour) in &mut self.neighbours {
             if neighbour.cancel(piece) {
-                self.actions.push_back(Action::Cancel { peer: *peer, piece });
+                self.actions
+                    .push_back(Action::Cancel { peer: *peer, piece });
             }
         }
         if self.pieces.arrived(piece) {
@@ -414,16 +488,29 @@ impl Task {
 
     /// The part of a run from the wire that this blob has.
     fn existing(&self, run: PieceRange) -> Option<PieceRange> {
-        let count = run.end().min(self.geometry.pieces()).saturating_sub(run.first.0);
-        (count > 0).then_some(PieceRange { first: run.first, count })
+        let count = run
+            .end()
+            .min(self.geometry.pieces())
+            .saturating_sub(run.first.0);
+        (count > 0).then_some(PieceRange {
+            first: run.first,
+            count,
+        })
     }
 
     fn blame(&mut self, peer: NodeId, pieces: Vec<PieceRange>, kind: ErrorKind) {
         // A home that cannot be reached cannot be told so. One that lacks what it offers must be: nobody else can take it
         // off its own list of holders, and without that it would lend the piece to nobody.
-        let hears = |home: &NodeId| *home != peer || !matches!(kind, ErrorKind::Unreachable | ErrorKind::Silent);
+        let hears = |home: &NodeId| {
+            *home != peer || !matches!(kind, ErrorKind::Unreachable | ErrorKind::Silent)
+        };
         if let Some(home) = self.link.registered_home().filter(hears) {
-            let request = ClientErrorRequest { task: self.id, peer, pieces, kind };
+            let request = ClientErrorRequest {
+                task: self.id,
+                peer,
+                pieces,
+                kind,
+            };
             self.actions.push_back(Action::Blame { home, request });
         }
     }
@@ -438,8 +525,15 @@ impl Task {
         if self.is_complete() && self.news.is_empty() {
             return far;
         }
-        let requests = self.neighbours.values().flat_map(|neighbour| neighbour.deadlines(now));
-        let fallbacks = self.readers.waiting.values().filter_map(|waiting| fallback::deadline(waiting.since, now));
+        let requests = self
+            .neighbours
+            .values()
+            .flat_map(|neighbour| neighbour.deadlines(now));
+        let fallbacks = self
+            .readers
+            .waiting
+            .values()
+            .filter_map(|waiting| fallback::deadline(waiting.since, now));
         [Some(far), self.news.due(), self.alarm.grace(now)]
             .into_iter()
             .flatten()

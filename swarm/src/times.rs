@@ -63,6 +63,9 @@ mod tests {
             PAUSE_MAX,
             WORK_MAX,
         ];
-        assert!(times.windows(2).all(|pair| pair[1] >= pair[0] * 3 / 2), "{times:?}");
+        assert!(
+            times.windows(2).all(|pair| pair[1] >= pair[0] * 3 / 2),
+            "{times:?}"
+        );
     }
 }

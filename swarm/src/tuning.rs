@@ -93,7 +93,10 @@ impl Tuning {
     pub fn without(&mut self, rule: &str) -> Result<(), String> {
         let Some((_, off)) = RULES.iter().find(|(name, _)| *name == rule) else {
             let names: Vec<&str> = RULES.iter().map(|(name, _)| *name).collect();
-            return Err(format!("there is no rule {rule}, only {}", names.join(", ")));
+            return Err(format!(
+                "there is no rule {rule}, only {}",
+                names.join(", ")
+            ));
         };
         off(self);
         Ok(())
@@ -139,7 +142,10 @@ mod tests {
         }
         let mut tuning = Tuning::DEFAULT;
         let error = tuning.without("gravity").unwrap_err();
-        assert!(error.contains("gravity") && error.contains("first-alone"), "{error}");
+        assert!(
+            error.contains("gravity") && error.contains("first-alone"),
+            "{error}"
+        );
         assert_eq!(tuning, Tuning::DEFAULT);
     }
 }

@@ -105,8 +105,16 @@ impl Uploads {
     }
 
     /// A peer that holds `holds` pieces of `task` wants one; `None` is "busy": the line is full, or it waits already.
-    pub fn request(&mut self, task: TaskId, peer: NodeId, holds: u32) -> Option<(Ticket, Vec<Step>)> {
-        let waiting = || self.of(&task).filter(|request| request.state == State::Waiting);
+    pub fn request(
+        &mut self,
+        task: TaskId,
+        peer: NodeId,
+        holds: u32,
+    ) -> Option<(Ticket, Vec<Step>)> {
+        let waiting = || {
+            self.of(&task)
+                .filter(|request| request.state == State::Waiting)
+        };
         if waiting().count() >= QUEUE_PER_TASK || waiting().any(|request| request.peer == peer) {
             return None;
         }
@@ -114,14 +122,30 @@ impl Uploads {
         let holds = holds.max(self.shares.get(&(task, peer)).copied().unwrap_or_default());
         self.next += 1;
         let ticket = Ticket(self.next);
-        self.requests.insert(ticket, Request { task, peer, holds, piece: None, bytes: 0, state: State::Waiting });
+        self.requests.insert(
+            ticket,
+            Request {
+                task,
+                peer,
+                holds,
+                piece: None,
+                bytes: 0,
+                state: State::Waiting,
+            },
+        );
         self.offered.entry(task).or_insert(self.offers);
         Some((ticket, self.proceed()))
     }
 
     /// The peer has said which piece it wants, one of at most so many bytes, so long `after` its turn was offered. Empty if it was
     /// not its turn, or if it has to wait for an upload to end.
-    pub fn take(&mut self, ticket: Ticket, piece: PieceIndex, bytes: u32, after: Duration) -> Vec<Step> {
+    pub fn take(
+        &mut self,
+        ticket: Ticket,
+        piece: PieceIndex,
+        bytes: u32,
+        after: Duration,
+    ) -> Vec<Step> {
         match self.requests.get_mut(&ticket) {
             Some(request) if request.state == State::Offered => {
                 (request.state, request.bytes) = (State::Ready, bytes);
@@ -151,8 +175,12 @@ impl Uploads {
     /// any is named again.
     pub fn name(&mut self, ticket: Ticket, have: &Bitmap) -> Option<PieceIndex> {
         let task = self.requests.get(&ticket)?.task;
-        let under_way: BTreeSet<PieceIndex> = self.of(&task).filter_map(|request| request.piece).collect();
-        let stock = self.stocks.entry(task).or_insert_with(|| Stock { left: have.clone(), spreads: false });
+        let under_way: BTreeSet<PieceIndex> =
+            self.of(&task).filter_map(|request| request.piece).collect();
+        let stock = self.stocks.entry(task).or_insert_with(|| Stock {
+            left: have.clone(),
+            spreads: false,
+        });
         if stock.left.is_empty() {
             stock.left = have.clone();
         }
@@ -178,7 +206,8 @@ impl Uploads {
         let active = self.active();
         self.lag.gave(took, active);
         // For as long as an answer takes nothing has left any more, and the word of that was on its way.
-        self.slots.gave(bytes, took.saturating_sub(self.lag.answer()), active, gets);
+        self.slots
+            .gave(bytes, took.saturating_sub(self.lag.answer()), active, gets);
     }
 
     /// How many may be in progress at present.
@@ -190,7 +219,12 @@ impl Uploads {
     /// How many of these there are since answers take long beside pieces, no more than their bytes have room for, which are held in
     /// memory.
     fn more(&self) -> usize {
-        let named = self.requests.values().map(|request| request.bytes).max().unwrap_or_default();
+        let named = self
+            .requests
+            .values()
+            .map(|request| request.bytes)
+            .max()
+            .unwrap_or_default();
         let fit = usize::try_from(BYTES_MAX / u64::from(named.max(1))).unwrap_or(usize::MAX);
         self.lag.more().min(fit.saturating_sub(self.slots.most()))
     }
@@ -204,11 +238,16 @@ impl Uploads {
     /// Uploads in progress.
     #[must_use]
     pub fn active(&self) -> usize {
-        self.requests.values().filter(|request| request.state == State::Active).count()
+        self.requests
+            .values()
+            .filter(|request| request.state == State::Active)
+            .count()
     }
 
     fn of<'a>(&'a self, task: &'a TaskId) -> impl Iterator<Item = &'a Request> {
-        self.requests.values().filter(move |request| request.task == *task)
+        self.requests
+            .values()
+            .filter(move |request| request.task == *task)
     }
 
     /// Fills slots: first with those who have said what they want, then by offering turns.
@@ -237,7 +276,10 @@ impl Uploads {
 
     /// Requests that do more than wait in line.
     fn placed(&self) -> usize {
-        self.requests.values().filter(|request| request.state != State::Waiting).count()
+        self.requests
+            .values()
+            .filter(|request| request.state != State::Waiting)
+            .count()
     }
 
     fn set(&mut self, ticket: Ticket, state: State) {
@@ -249,13 +291,21 @@ impl Uploads {
     /// The neediest of the task that has waited longest for a turn. Where everything was given once those who have it spread it, and
     /// others come first for some turns.
     fn foremost(&self, state: State) -> Option<Ticket> {
-        let candidates = self.requests.iter().filter(|(_, request)| request.state == state);
+        let candidates = self
+            .requests
+            .iter()
+            .filter(|(_, request)| request.state == state);
         let last = |request: &Request| {
-            let spreads = self.stocks.get(&request.task).is_some_and(|stock| stock.spreads);
+            let spreads = self
+                .stocks
+                .get(&request.task)
+                .is_some_and(|stock| stock.spreads);
             let later = if spreads { u64::from(PIECES_BEFORE) } else { 0 };
             self.offered.get(&request.task).copied().unwrap_or_default() + later
         };
-        candidates.min_by_key(|(ticket, request)| (last(request), request.holds, **ticket)).map(|(ticket, _)| *ticket)
+        candidates
+            .min_by_key(|(ticket, request)| (last(request), request.holds, **ticket))
+            .map(|(ticket, _)| *ticket)
     }
 }
 
@@ -332,7 +382,11 @@ mod tests {
             }
             uploads.finish(ticket);
         }
-        assert_eq!(names, [0, 1, 1, 2, 0], "who takes another piece than was named has that one");
+        assert_eq!(
+            names,
+            [0, 1, 1, 2, 0],
+            "who takes another piece than was named has that one"
+        );
         uploads.finish(waits);
         assert!(uploads.stocks.is_empty(), "what nobody wants is forgotten");
     }
@@ -340,7 +394,9 @@ mod tests {
     #[test]
     fn turns_go_to_the_neediest_and_few_pieces_leave_at_a_time() {
         let mut uploads = Uploads::default();
-        let ask = |uploads: &mut Uploads, number: u8, holds| uploads.request(task(1), peer(number), holds).unwrap();
+        let ask = |uploads: &mut Uploads, number: u8, holds| {
+            uploads.request(task(1), peer(number), holds).unwrap()
+        };
         let first: Vec<Ticket> = (0..Tuning::DEFAULT.uploads as u8)
             .map(|number| {
                 let (ticket, steps) = ask(&mut uploads, number, 5);
@@ -350,15 +406,30 @@ mod tests {
             })
             .collect();
         let (ahead, steps) = ask(&mut uploads, 100, 5);
-        assert_eq!(steps, [Step::Offer(ahead)], "one more says what it wants meanwhile");
+        assert_eq!(
+            steps,
+            [Step::Offer(ahead)],
+            "one more says what it wants meanwhile"
+        );
         let (rich, steps) = ask(&mut uploads, 101, 9);
         assert_eq!(steps, [], "its turn has not come");
         let (poor, _) = ask(&mut uploads, 102, 1);
-        assert_eq!(uploads.request(task(1), peer(102), 0), None, "it waits already");
+        assert_eq!(
+            uploads.request(task(1), peer(102), 0),
+            None,
+            "it waits already"
+        );
         assert_eq!(take(&mut uploads, ahead), [], "enough are being served");
         assert_eq!(take(&mut uploads, rich), [], "it was not offered anything");
-        assert_eq!(uploads.finish(first[0]), [Step::Serve(ahead), Step::Offer(poor)]);
-        assert_eq!(uploads.finish(poor), [Step::Offer(rich)], "who wants nothing any more leaves its turn to the next");
+        assert_eq!(
+            uploads.finish(first[0]),
+            [Step::Serve(ahead), Step::Offer(poor)]
+        );
+        assert_eq!(
+            uploads.finish(poor),
+            [Step::Offer(rich)],
+            "who wants nothing any more leaves its turn to the next"
+        );
         assert_eq!(uploads.active(), Tuning::DEFAULT.uploads);
     }
 
@@ -382,7 +453,8 @@ mod tests {
     #[test]
     fn who_has_nothing_of_one_task_does_not_keep_others_from_the_end_of_another() {
         let mut uploads = Uploads::default();
-        let mut ask = |number: u8, of, holds| uploads.request(task(of), peer(number), holds).unwrap();
+        let mut ask =
+            |number: u8, of, holds| uploads.request(task(of), peer(number), holds).unwrap();
         let (first, _) = ask(0, 1, 60);
         for number in 1..=10 {
             ask(number, 1, 60);
@@ -403,7 +475,8 @@ mod tests {
         assert_eq!(served.into_values().collect::<Vec<_>>(), [5, 5]);
         assert_eq!(uploads.offered.len(), 2);
         let left: Vec<Ticket> = uploads.requests.keys().copied().collect();
-        left.into_iter().for_each(|ticket| drop(uploads.finish(ticket)));
+        left.into_iter()
+            .for_each(|ticket| drop(uploads.finish(ticket)));
         assert!(uploads.offered.is_empty(), "what nobody wants is forgotten");
     }
 
@@ -420,7 +493,9 @@ mod tests {
         while turns[0] + turns[1] < 210 {
             let step = steps.remove(0);
             let (Step::Offer(ticket) | Step::Serve(ticket)) = step;
-            let Request { task, peer, holds, .. } = uploads.requests[&ticket];
+            let Request {
+                task, peer, holds, ..
+            } = uploads.requests[&ticket];
             turns[usize::from(holds > 0)] += 1;
             steps.extend(uploads.finish(ticket));
             steps.extend(uploads.request(task, peer, holds).unwrap().1);
@@ -437,9 +512,15 @@ mod tests {
             unshared.name().map(|piece| piece.0)
         };
         assert_eq!(name(&[]), None);
-        assert_eq!([name(&[3, 5]), name(&[3, 5]), name(&[3, 5])], [Some(3), Some(5), Some(3)]);
+        assert_eq!(
+            [name(&[3, 5]), name(&[3, 5]), name(&[3, 5])],
+            [Some(3), Some(5), Some(3)]
+        );
         assert_eq!(name(&[3, 5, 9]), Some(9), "what is new was not named yet");
-        assert_eq!([name(&[3, 5, 9]), name(&[3, 9]), name(&[3, 9])], [Some(5), Some(9), Some(3)]);
+        assert_eq!(
+            [name(&[3, 5, 9]), name(&[3, 9]), name(&[3, 9])],
+            [Some(5), Some(9), Some(3)]
+        );
         assert_eq!(name(&[]), None, "somebody has it");
         assert_eq!(name(&[5, 9]), Some(5));
     }
@@ -455,14 +536,25 @@ mod tests {
             }
         }
         assert_eq!(offered, Tuning::DEFAULT.uploads + AHEAD);
-        let more =
-            (0..=QUEUE_PER_TASK as u8).take_while(|number| uploads.request(task(1), peer(100 + number), 0).is_some());
-        assert_eq!(more.count() + QUEUE_PER_TASK - 2, QUEUE_PER_TASK, "two of this task were offered a turn");
+        let more = (0..=QUEUE_PER_TASK as u8)
+            .take_while(|number| uploads.request(task(1), peer(100 + number), 0).is_some());
+        assert_eq!(
+            more.count() + QUEUE_PER_TASK - 2,
+            QUEUE_PER_TASK,
+            "two of this task were offered a turn"
+        );
     }
 
     /// Gives `pieces` of so many bytes to peers that want the next at once and take `answer` to name it, on a way out where one takes
     /// `piece`, while so many bytes per second come. Returns the most that left at a time.
-    fn give(uploads: &mut Uploads, pieces: usize, bytes: u32, answer: Duration, piece: Duration, gets: u64) -> usize {
+    fn give(
+        uploads: &mut Uploads,
+        pieces: usize,
+        bytes: u32,
+        answer: Duration,
+        piece: Duration,
+        gets: u64,
+    ) -> usize {
         let (mut active, mut most) = (VecDeque::new(), 0);
         let mut steps = Vec::new();
         for number in 0..30 {
@@ -471,19 +563,25 @@ mod tests {
         for _ in 0..pieces {
             while let Some(step) = steps.pop() {
                 match step {
-                    Step::Offer(ticket) => steps.extend(uploads.take(ticket, PieceIndex(0), bytes, answer)),
+                    Step::Offer(ticket) => {
+                        steps.extend(uploads.take(ticket, PieceIndex(0), bytes, answer))
+                    }
                     Step::Serve(ticket) => active.push_back(ticket),
                 }
             }
             most = most.max(active.len());
-            let (ticket, took) = (active.pop_front().unwrap(), piece * (active.len() as u32 + 1) + answer);
+            let (ticket, took) = (
+                active.pop_front().unwrap(),
+                piece * (active.len() as u32 + 1) + answer,
+            );
             let peer = uploads.requests[&ticket].peer;
             uploads.gave(bytes, took, Some(gets));
             steps.extend(uploads.finish(ticket));
             steps.extend(uploads.request(task(1), peer, 0).unwrap().1);
         }
         let left: Vec<Ticket> = uploads.requests.keys().copied().collect();
-        left.into_iter().for_each(|ticket| drop(uploads.finish(ticket)));
+        left.into_iter()
+            .for_each(|ticket| drop(uploads.finish(ticket)));
         most
     }
 
@@ -495,11 +593,16 @@ mod tests {
         let mut uploads = Uploads::default();
         // Five leave while an answer is on its way.
         assert!(give(&mut uploads, 100, PIECE, far, fast, rate) >= Tuning::DEFAULT.uploads + 5);
-        assert!(uploads.slots() >= Tuning::DEFAULT.uploads + 5, "{}", uploads.slots());
+        assert!(
+            uploads.slots() >= Tuning::DEFAULT.uploads + 5,
+            "{}",
+            uploads.slots()
+        );
         // The same peers, and a fifth of the rate out.
         give(&mut uploads, 100, PIECE, far, fast * 5, rate);
         assert!(
-            uploads.slots.allowed() < Tuning::DEFAULT.uploads && uploads.slots() <= Tuning::DEFAULT.uploads,
+            uploads.slots.allowed() < Tuning::DEFAULT.uploads
+                && uploads.slots() <= Tuning::DEFAULT.uploads,
             "{}",
             uploads.slots()
         );
@@ -510,9 +613,19 @@ mod tests {
     fn what_leaves_at_a_time_has_room_in_memory() {
         let mut uploads = Uploads::default();
         let (far, fast) = (Duration::from_millis(100), Duration::from_micros(210));
-        assert_eq!(give(&mut uploads, 100, 1, far, fast, 0), Tuning::DEFAULT.uploads + 12);
-        for (bytes, most) in [(BYTES_MAX as u32 / 8, 8), (BYTES_MAX as u32, Tuning::DEFAULT.uploads)] {
-            assert_eq!(give(&mut uploads, 100, bytes, far, fast, 0), most, "large ones come after small ones");
+        assert_eq!(
+            give(&mut uploads, 100, 1, far, fast, 0),
+            Tuning::DEFAULT.uploads + 12
+        );
+        for (bytes, most) in [
+            (BYTES_MAX as u32 / 8, 8),
+            (BYTES_MAX as u32, Tuning::DEFAULT.uploads),
+        ] {
+            assert_eq!(
+                give(&mut uploads, 100, bytes, far, fast, 0),
+                most,
+                "large ones come after small ones"
+            );
         }
     }
 }

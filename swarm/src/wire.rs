@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use darter_tracker::{
-    Added, Bitmap, ClientErrorRequest, Geometry, NodeId, PieceIndex, PieceProof, PieceRange, PullPieceRequest,
-    PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest, ReportPieceResponse, ServiceDownRequest,
-    TaskId, TrackerError,
+    Added, Bitmap, ClientErrorRequest, Geometry, NodeId, PieceIndex, PieceProof, PieceRange,
+    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
+    ReportPieceResponse, ServiceDownRequest, TaskId, TrackerError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -247,13 +247,34 @@ mod tests {
             assert_eq!(postcard::from_bytes::<Call>(&bytes), Ok(call));
             bytes
         };
-        let ask = bytes(Call::AskTag { tag, accepts, fresh: Duration::new(5, 7) });
-        assert_eq!(ask, [&[6], &tag.as_bytes()[..], accepts.as_bytes(), &[5, 7]].concat());
-        let forget = bytes(Call::TellTag { tag, news: TagNews::Forget });
+        let ask = bytes(Call::AskTag {
+            tag,
+            accepts,
+            fresh: Duration::new(5, 7),
+        });
+        assert_eq!(
+            ask,
+            [&[6], &tag.as_bytes()[..], accepts.as_bytes(), &[5, 7]].concat()
+        );
+        let forget = bytes(Call::TellTag {
+            tag,
+            news: TagNews::Forget,
+        });
         assert_eq!(forget, [&[7], &tag.as_bytes()[..], &[2]].concat());
-        assert_eq!(postcard::to_stdvec(&Reply::Tag(TagAnswer::Ask)), Ok(vec![6, 1]));
-        let turn = |piece| postcard::to_stdvec(&TurnReply::Turn { ticket: 200, rather: Added(piece) });
-        assert_eq!((turn(None), turn(Some(PieceIndex(3)))), (Ok(vec![0, 200, 1]), Ok(vec![0, 200, 1, 3])));
+        assert_eq!(
+            postcard::to_stdvec(&Reply::Tag(TagAnswer::Ask)),
+            Ok(vec![6, 1])
+        );
+        let turn = |piece| {
+            postcard::to_stdvec(&TurnReply::Turn {
+                ticket: 200,
+                rather: Added(piece),
+            })
+        };
+        assert_eq!(
+            (turn(None), turn(Some(PieceIndex(3)))),
+            (Ok(vec![0, 200, 1]), Ok(vec![0, 200, 1, 3]))
+        );
         assert!(postcard::from_bytes::<Call>(&[&[8], &ask[1..]].concat()).is_err());
     }
 }

@@ -52,14 +52,26 @@ mod tests {
 
     #[test]
     fn a_field_that_says_nothing_is_not_there() {
-        let silent = New { one: 7, two: Added::default() };
+        let silent = New {
+            one: 7,
+            two: Added::default(),
+        };
         let bytes = postcard::to_stdvec(&silent).unwrap();
         assert_eq!(bytes, postcard::to_stdvec(&Old { one: 7 }).unwrap());
         assert_eq!(postcard::from_bytes::<New>(&bytes).unwrap(), silent);
-        let said = New { one: 7, two: Added(Some(Pause { registry: RegistryTag(9), left: Duration::from_secs(3) })) };
+        let said = New {
+            one: 7,
+            two: Added(Some(Pause {
+                registry: RegistryTag(9),
+                left: Duration::from_secs(3),
+            })),
+        };
         let bytes = postcard::to_stdvec(&said).unwrap();
         assert_eq!(postcard::from_bytes::<New>(&bytes).unwrap(), said);
         // Half of it is none of it, and the rest is left over or missing.
-        assert_eq!(postcard::from_bytes::<New>(&bytes[..3]).unwrap().two, Added::default());
+        assert_eq!(
+            postcard::from_bytes::<New>(&bytes[..3]).unwrap().two,
+            Added::default()
+        );
     }
 }

@@ -164,11 +164,26 @@ mod tests {
             ("sha256", DigestError::NoSeparator),
             (&format!("md5:{}", "a".repeat(32)), DigestError::Algorithm),
             ("sha256:", DigestError::Value { expected: 64 }),
-            (&format!("sha256:{}", "A".repeat(64)), DigestError::Value { expected: 64 }),
-            (&format!("sha256:{hex}0"), DigestError::Value { expected: 64 }),
-            (&format!("sha256:{}/..", "a".repeat(61)), DigestError::Value { expected: 64 }),
-            (&format!("sha512:{hex}"), DigestError::Value { expected: 128 }),
-            (&format!("sha256:{}", "é".repeat(32)), DigestError::Value { expected: 64 }),
+            (
+                &format!("sha256:{}", "A".repeat(64)),
+                DigestError::Value { expected: 64 },
+            ),
+            (
+                &format!("sha256:{hex}0"),
+                DigestError::Value { expected: 64 },
+            ),
+            (
+                &format!("sha256:{}/..", "a".repeat(61)),
+                DigestError::Value { expected: 64 },
+            ),
+            (
+                &format!("sha512:{hex}"),
+                DigestError::Value { expected: 128 },
+            ),
+            (
+                &format!("sha256:{}", "é".repeat(32)),
+                DigestError::Value { expected: 64 },
+            ),
         ] {
             assert_eq!(text.parse::<Digest>(), Err(error), "{text}");
         }

@@ -29,8 +29,9 @@ pub use pause::{Pause, RegistryTag};
 pub use peer::{NodeId, Role};
 pub use piece::{Bitmap, PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, Signer};
 pub use request::{
-    ClientErrorRequest, ErrorKind, Lease, LeaseId, LeaseState, Mark, PieceSource, PullPieceRequest, PullPieceResponse,
-    RegisterRequest, RegisterResponse, ReportPieceRequest, ReportPieceResponse, ServiceDownRequest,
+    ClientErrorRequest, ErrorKind, Lease, LeaseId, LeaseState, Mark, PieceSource, PullPieceRequest,
+    PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest, ReportPieceResponse,
+    ServiceDownRequest,
 };
 pub use task::{Geometry, GeometryError, PieceSizeRule, TaskId};
 

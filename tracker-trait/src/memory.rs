@@ -9,9 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::{
-    Added, Bitmap, ClientErrorRequest, Geometry, Lease, LeaseId, LeaseState, NodeId, PieceIndex, PieceRange,
-    PieceSource, PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
-    ReportPieceResponse, ServiceDownRequest, TaskId, Tracker, TrackerError,
+    Added, Bitmap, ClientErrorRequest, Geometry, Lease, LeaseId, LeaseState, NodeId, PieceIndex,
+    PieceRange, PieceSource, PullPieceRequest, PullPieceResponse, RegisterRequest,
+    RegisterResponse, ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, TaskId, Tracker,
+    TrackerError,
 };
 
 /// When to ask again while others fetch.
@@ -45,7 +46,10 @@ impl Cluster {
     /// The tracker as `me` sees it.
     #[must_use]
     pub fn node(&self, me: NodeId) -> MemoryTracker {
-        MemoryTracker { me, cluster: self.clone() }
+        MemoryTracker {
+            me,
+            cluster: self.clone(),
+        }
     }
 
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, Task>> {
@@ -64,7 +68,11 @@ impl Task {
     fn adopt(&mut self, node: NodeId, runs: &[PieceRange]) -> Vec<Lease> {
         self.leases.retain(|_, (holder, _)| *holder != node);
         let mut leases = Vec::new();
-        for piece in runs.iter().take(RegisterRequest::RUNS_MAX).map(|run| run.first) {
+        for piece in runs
+            .iter()
+            .take(RegisterRequest::RUNS_MAX)
+            .map(|run| run.first)
+        {
             let leased = self.leases.values().any(|(_, other)| *other == piece);
             if !leased && !self.members.values().any(|held| held.contains(&piece)) {
                 leases.push(self.grant(node, piece));
@@ -77,7 +85,14 @@ impl Task {
         self.next_lease += 1;
         let id = LeaseId(self.next_lease);
         self.leases.insert(id, (node, piece));
-        Lease { id, pieces: PieceRange { first: piece, count: 1 }, lapse: LAPSE }
+        Lease {
+            id,
+            pieces: PieceRange {
+                first: piece,
+                count: 1,
+            },
+            lapse: LAPSE,
+        }
     }
 
     fn source(&self, asker: NodeId, piece: PieceIndex) -> Option<NodeId> {
@@ -89,51 +104,96 @@ impl Task {
 }
 
 impl Tracker for MemoryTracker {
-    async fn register(&self, _node: NodeId, request: RegisterRequest) -> Result<RegisterResponse, TrackerError> {
+    async fn register(
+        &self,
+        _node: NodeId,
+        request: RegisterRequest,
+    ) -> Result<RegisterResponse, TrackerError> {
         let mut tasks = self.cluster.tasks();
         let task = tasks.entry(request.task).or_default();
         if let (Some(known), Some(offered)) = (task.geometry, request.geometry)
             && known.length() != offered.length()
         {
-            return Err(TrackerError::Refused { reason: "another length is known".to_owned() });
+            return Err(TrackerError::Refused {
+                reason: "another length is known".to_owned(),
+            });
         }
         task.geometry = task.geometry.or(request.geometry);
-        let neighbours = task.members.keys().copied().filter(|node| *node != self.me).collect();
+        let neighbours = task
+            .members
+            .keys()
+            .copied()
+            .filter(|node| *node != self.me)
+            .collect();
         task.members.entry(self.me).or_default();
         task.merge(self.me, request.have.as_ref());
         let leases = task.adopt(self.me, &request.runs);
-        Ok(RegisterResponse { task: request.task, geometry: task.geometry, neighbours, advertise: true, leases })
+        Ok(RegisterResponse {
+            task: request.task,
+            geometry: task.geometry,
+            neighbours,
+            advertise: true,
+            leases,
+        })
     }
 
-    async fn pull_piece(&self, _node: NodeId, request: PullPieceRequest) -> Result<PullPieceResponse, TrackerError> {
+    async fn pull_piece(
+        &self,
+        _node: NodeId,
+        request: PullPieceRequest,
+    ) -> Result<PullPieceResponse, TrackerError> {
         let mut tasks = self.cluster.tasks();
         let unknown = TrackerError::NotRegistered { task: request.task };
-        let task =
-            tasks.get_mut(&request.task).filter(|task| task.members.contains_key(&self.me)).ok_or(unknown.clone())?;
+        let task = tasks
+            .get_mut(&request.task)
+            .filter(|task| task.members.contains_key(&self.me))
+            .ok_or(unknown.clone())?;
         let geometry = task.geometry.ok_or(unknown)?;
         task.merge(self.me, request.have.as_ref());
         let held = &task.members[&self.me];
         if held.len() == geometry.pieces() as usize {
             return Ok(PullPieceResponse::Finish { geometry });
         }
-        let missing: Vec<PieceIndex> =
-            (0..geometry.pieces()).map(PieceIndex).filter(|piece| !held.contains(piece)).collect();
+        let missing: Vec<PieceIndex> = (0..geometry.pieces())
+            .map(PieceIndex)
+            .filter(|piece| !held.contains(piece))
+            .collect();
         let mut sources = Vec::new();
-        for piece in missing.iter().filter(|piece| request.lacking.iter().any(|run| run.contains(**piece))) {
+        for piece in missing
+            .iter()
+            .filter(|piece| request.lacking.iter().any(|run| run.contains(**piece)))
+        {
             if let Some(node) = task.source(self.me, *piece) {
-                sources.push(PieceSource { node, pieces: PieceRange { first: *piece, count: 1 } });
+                sources.push(PieceSource {
+                    node,
+                    pieces: PieceRange {
+                        first: *piece,
+                        count: 1,
+                    },
+                });
             }
         }
         if !sources.is_empty() {
             return Ok(PullPieceResponse::Pieces(sources));
         }
         let leased: BTreeSet<PieceIndex> = task.leases.values().map(|(_, piece)| *piece).collect();
-        let free = missing.into_iter().find(|piece| !leased.contains(piece) && task.source(self.me, *piece).is_none());
+        let free = missing
+            .into_iter()
+            .find(|piece| !leased.contains(piece) && task.source(self.me, *piece).is_none());
         if let Some(piece) = free.filter(|_| request.can_fetch) {
             return Ok(PullPieceResponse::Lease(task.grant(self.me, piece)));
         }
-        let neighbours = task.members.keys().copied().filter(|node| *node != self.me).collect();
-        Ok(PullPieceResponse::Wait { retry_after: RETRY, neighbours, paused: Added::default() })
+        let neighbours = task
+            .members
+            .keys()
+            .copied()
+            .filter(|node| *node != self.me)
+            .collect();
+        Ok(PullPieceResponse::Wait {
+            retry_after: RETRY,
+            neighbours,
+            paused: Added::default(),
+        })
     }
 
     async fn report_piece(
@@ -144,21 +204,33 @@ impl Tracker for MemoryTracker {
         let mut tasks = self.cluster.tasks();
         let unknown = TrackerError::NotRegistered { task: request.task };
         let task = tasks.get_mut(&request.task).ok_or(unknown.clone())?;
-        let mine = request.lease.is_some_and(|lease| task.leases.get(&lease).is_some_and(|(node, _)| *node == self.me));
+        let mine = request.lease.is_some_and(|lease| {
+            task.leases
+                .get(&lease)
+                .is_some_and(|(node, _)| *node == self.me)
+        });
         let held = task.members.get_mut(&self.me).ok_or(unknown)?;
         held.extend(request.pieces.iter().flat_map(|run| run.iter()));
         let held = held.clone();
-        task.leases
-            .retain(|lease, (_, piece)| !(held.contains(piece) || request.release && Some(*lease) == request.lease));
+        task.leases.retain(|lease, (_, piece)| {
+            !(held.contains(piece) || request.release && Some(*lease) == request.lease)
+        });
         let lease = match request.lease {
             None => LeaseState::None,
             Some(lease) if mine && task.leases.contains_key(&lease) => LeaseState::Held,
             Some(_) => LeaseState::Over,
         };
-        Ok(ReportPieceResponse { lease, advertise: true })
+        Ok(ReportPieceResponse {
+            lease,
+            advertise: true,
+        })
     }
 
-    async fn service_down(&self, _node: NodeId, request: ServiceDownRequest) -> Result<(), TrackerError> {
+    async fn service_down(
+        &self,
+        _node: NodeId,
+        request: ServiceDownRequest,
+    ) -> Result<(), TrackerError> {
         if let Some(task) = self.cluster.tasks().get_mut(&request.task) {
             task.members.remove(&self.me);
             task.leases.retain(|_, (node, _)| *node != self.me);
@@ -166,10 +238,18 @@ impl Tracker for MemoryTracker {
         Ok(())
     }
 
-    async fn report_error(&self, _node: NodeId, request: ClientErrorRequest) -> Result<(), TrackerError> {
+    async fn report_error(
+        &self,
+        _node: NodeId,
+        request: ClientErrorRequest,
+    ) -> Result<(), TrackerError> {
         let mut tasks = self.cluster.tasks();
-        let task = tasks.get_mut(&request.task).filter(|task| task.members.contains_key(&self.me));
-        task.ok_or(TrackerError::NotRegistered { task: request.task })?.blamed.insert((self.me, request.peer));
+        let task = tasks
+            .get_mut(&request.task)
+            .filter(|task| task.members.contains_key(&self.me));
+        task.ok_or(TrackerError::NotRegistered { task: request.task })?
+            .blamed
+            .insert((self.me, request.peer));
         Ok(())
     }
 }

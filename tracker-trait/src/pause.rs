@@ -5,7 +5,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// A registry without its name: members need to know whether they ask the same one, not which.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct RegistryTag(pub u64);
 
 impl RegistryTag {
@@ -34,7 +36,13 @@ mod tests {
 
     #[test]
     fn registries_are_told_apart() {
-        assert_eq!(RegistryTag::of("https://a:443"), RegistryTag::of("https://a:443"));
-        assert_ne!(RegistryTag::of("https://a:443"), RegistryTag::of("http://a:443"));
+        assert_eq!(
+            RegistryTag::of("https://a:443"),
+            RegistryTag::of("https://a:443")
+        );
+        assert_ne!(
+            RegistryTag::of("https://a:443"),
+            RegistryTag::of("http://a:443")
+        );
     }
 }

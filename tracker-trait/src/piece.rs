@@ -44,7 +44,10 @@ impl PieceRange {
         for piece in pieces {
             match runs.last_mut() {
                 Some(run) if run.end() == piece.0 => run.count += 1,
-                _ => runs.push(Self { first: piece, count: 1 }),
+                _ => runs.push(Self {
+                    first: piece,
+                    count: 1,
+                }),
             }
         }
         runs
@@ -65,7 +68,11 @@ impl PieceSize {
     /// A piece size, if `bytes` is within the bounds.
     #[must_use]
     pub const fn new(bytes: u32) -> Option<Self> {
-        if bytes >= Self::MIN_BYTES && bytes <= Self::MAX_BYTES { Some(Self(bytes)) } else { None }
+        if bytes >= Self::MIN_BYTES && bytes <= Self::MAX_BYTES {
+            Some(Self(bytes))
+        } else {
+            None
+        }
     }
 
     /// The permitted size nearest to `bytes`.
@@ -171,7 +178,12 @@ impl PieceProof {
         let (mut signature_r, mut signature_s) = ([0; 32], [0; 32]);
         signature_r.copy_from_slice(&signature[..32]);
         signature_s.copy_from_slice(&signature[32..]);
-        Self { digest, signer, signature_r, signature_s }
+        Self {
+            digest,
+            signer,
+            signature_r,
+            signature_s,
+        }
     }
 
     /// The Ed25519 signature.
@@ -227,7 +239,11 @@ impl Bitmap {
     #[must_use]
     pub fn new(pieces: u32) -> Self {
         let pieces = pieces.min(Bitmap::PIECES_MAX);
-        Self { pieces, count: 0, words: vec![0; pieces.div_ceil(64) as usize] }
+        Self {
+            pieces,
+            count: 0,
+            words: vec![0; pieces.div_ceil(64) as usize],
+        }
     }
 
     /// The set of all pieces.
@@ -267,7 +283,9 @@ impl Bitmap {
     /// Whether `piece` is in the set.
     #[must_use]
     pub fn contains(&self, piece: PieceIndex) -> bool {
-        self.words.get((piece.0 / 64) as usize).is_some_and(|word| word >> (piece.0 % 64) & 1 == 1)
+        self.words
+            .get((piece.0 / 64) as usize)
+            .is_some_and(|word| word >> (piece.0 % 64) & 1 == 1)
     }
 
     /// Adds a piece; tells whether it was new.
@@ -304,7 +322,10 @@ impl Bitmap {
     /// Whether a piece is in both sets.
     #[must_use]
     pub fn intersects(&self, other: &Self) -> bool {
-        self.words.iter().zip(&other.words).any(|(one, other)| one & other != 0)
+        self.words
+            .iter()
+            .zip(&other.words)
+            .any(|(one, other)| one & other != 0)
     }
 
     /// Adds the pieces of another set of the same length.
@@ -328,7 +349,12 @@ impl Bitmap {
 
     /// The pieces that are in `other` as well, in order.
     pub fn common<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = PieceIndex> + 'a {
-        ones(self.words.iter().zip(&other.words).map(|(one, other)| one & other))
+        ones(
+            self.words
+                .iter()
+                .zip(&other.words)
+                .map(|(one, other)| one & other),
+        )
     }
 
     /// How many pieces from the start are there without a gap.
@@ -347,21 +373,34 @@ impl fmt::Debug for Bitmap {
 impl TryFrom<WireBitmap> for Bitmap {
     type Error = &'static str;
     fn try_from(wire: WireBitmap) -> Result<Self, Self::Error> {
-        if wire.pieces > Bitmap::PIECES_MAX || wire.words.len() != wire.pieces.div_ceil(64) as usize {
+        if wire.pieces > Bitmap::PIECES_MAX || wire.words.len() != wire.pieces.div_ceil(64) as usize
+        {
             return Err("a bitmap's words do not fit its length");
         }
         let spare = (wire.words.len() * 64) as u32 - wire.pieces;
-        if spare > 0 && wire.words.last().is_some_and(|word| word >> (64 - spare) != 0) {
+        if spare > 0
+            && wire
+                .words
+                .last()
+                .is_some_and(|word| word >> (64 - spare) != 0)
+        {
             return Err("a bitmap has bits past its end");
         }
         let count = wire.words.iter().map(|word| word.count_ones()).sum();
-        Ok(Self { pieces: wire.pieces, count, words: wire.words })
+        Ok(Self {
+            pieces: wire.pieces,
+            count,
+            words: wire.words,
+        })
     }
 }
 
 impl From<Bitmap> for WireBitmap {
     fn from(bitmap: Bitmap) -> Self {
-        Self { pieces: bitmap.pieces, words: bitmap.words }
+        Self {
+            pieces: bitmap.pieces,
+            words: bitmap.words,
+        }
     }
 }
 
@@ -378,9 +417,18 @@ mod tests {
         let bytes = postcard::to_stdvec(&full).unwrap();
         assert_eq!(postcard::from_bytes::<Bitmap>(&bytes).unwrap(), full);
         for forged in [
-            WireBitmap { pieces: 65, words: vec![0] },
-            WireBitmap { pieces: 65, words: vec![0, 2] },
-            WireBitmap { pieces: u32::MAX, words: vec![] },
+            WireBitmap {
+                pieces: 65,
+                words: vec![0],
+            },
+            WireBitmap {
+                pieces: 65,
+                words: vec![0, 2],
+            },
+            WireBitmap {
+                pieces: u32::MAX,
+                words: vec![],
+            },
         ] {
             let bytes = postcard::to_stdvec(&forged).unwrap();
             assert!(postcard::from_bytes::<Bitmap>(&bytes).is_err());

@@ -25,7 +25,10 @@ pub enum Mark {
 
 impl Mark {
     const fn run(self) -> PieceRange {
-        PieceRange { first: PieceIndex(self as u32), count: 0 }
+        PieceRange {
+            first: PieceIndex(self as u32),
+            count: 0,
+        }
     }
 
     /// Marks a list.
@@ -36,7 +39,10 @@ impl Mark {
     /// Whether a list is so marked.
     #[must_use]
     pub fn is_on(self, runs: &[PieceRange]) -> bool {
-        runs.iter().take_while(|run| run.count == 0).take(Self::KINDS).any(|run| *run == self.run())
+        runs.iter()
+            .take_while(|run| run.count == 0)
+            .take(Self::KINDS)
+            .any(|run| *run == self.run())
     }
 
     const KINDS: usize = 3;
@@ -66,7 +72,13 @@ impl RegisterRequest {
     /// The first call of somebody who fetches nothing yet.
     #[must_use]
     pub fn new(task: TaskId, geometry: Option<Geometry>, have: Option<Bitmap>) -> Self {
-        Self { task, geometry, have, moved: false, runs: Vec::new() }
+        Self {
+            task,
+            geometry,
+            have,
+            moved: false,
+            runs: Vec::new(),
+        }
     }
 }
 
@@ -233,7 +245,10 @@ mod tests {
 
     #[test]
     fn a_mark_is_seen_by_who_knows_it_and_is_nothing_to_others() {
-        let run = PieceRange { first: PieceIndex(2), count: 3 };
+        let run = PieceRange {
+            first: PieceIndex(2),
+            count: 3,
+        };
         let mut runs = vec![run];
         assert!(!Mark::Only.is_on(&runs));
         Mark::Only.put(&mut runs);

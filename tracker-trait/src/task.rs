@@ -72,7 +72,9 @@ impl TaskId {
 
     /// The SHA-256 of a claimed blob, and its source.
     fn claim(&self) -> Option<(&[u8; 32], &[u8])> {
-        let Digest::Sha512(name) = &self.0 else { return None };
+        let Digest::Sha512(name) = &self.0 else {
+            return None;
+        };
         let (source, sha256) = name.strip_prefix(&CLAIM_MARK)?.split_at(16);
         Some((sha256.try_into().ok()?, source))
     }
@@ -111,7 +113,9 @@ impl FromStr for TaskId {
 
     fn from_str(text: &str) -> Result<Self, DigestError> {
         if let Some((digest, source)) = text.split_once(CLAIM_SEPARATOR) {
-            let Digest::Sha256(sha256) = digest.parse()? else { return Err(DigestError::Algorithm) };
+            let Digest::Sha256(sha256) = digest.parse()? else {
+                return Err(DigestError::Algorithm);
+            };
             return Ok(Self::claimed(sha256, digest::decode_hex(source)?));
         }
         match text.strip_prefix(FILE_PREFIX) {
@@ -250,7 +254,9 @@ impl PieceSizeRule {
         const MIB: u64 = 1024 * 1024;
         match self {
             Self::Auto => {
-                let wanted = (length / 1024).checked_next_power_of_two().unwrap_or(u64::MAX);
+                let wanted = (length / 1024)
+                    .checked_next_power_of_two()
+                    .unwrap_or(u64::MAX);
                 PieceSize::clamped(wanted.clamp(MIB / 4, 4 * MIB))
             }
             Self::Dragonfly if length <= 200 * MIB => PieceSize::clamped(4 * MIB),
@@ -272,11 +278,18 @@ mod tests {
         let (blob, file) = (TaskId::blob(digest), TaskId::file([7; 32]));
         assert_eq!((blob.content(), file.content()), (Some(digest), None));
         assert_eq!(file.to_string(), format!("file:{}", "07".repeat(32)));
-        assert_eq!(TaskId::blob(*file.digest()), file, "as members say it to each other");
+        assert_eq!(
+            TaskId::blob(*file.digest()),
+            file,
+            "as members say it to each other"
+        );
         for task in [blob, file] {
             assert_eq!(task.to_string().parse(), Ok(task));
         }
-        assert_eq!("file:07".parse::<TaskId>(), Err(DigestError::Value { expected: 64 }));
+        assert_eq!(
+            "file:07".parse::<TaskId>(),
+            Err(DigestError::Value { expected: 64 })
+        );
     }
 
     #[test]
@@ -287,8 +300,15 @@ mod tests {
         assert_eq!([one, other].map(|task| task.content()), [Some(digest); 2]);
         assert_eq!(one.to_string(), format!("{digest}@{}", "01".repeat(16)));
         assert_eq!(one.to_string().parse(), Ok(one));
-        assert_eq!(TaskId::blob(*one.digest()), one, "as members say it to each other");
-        for wrong in [format!("{digest}@01"), format!("sha512:{}@{}", "07".repeat(64), "01".repeat(16))] {
+        assert_eq!(
+            TaskId::blob(*one.digest()),
+            one,
+            "as members say it to each other"
+        );
+        for wrong in [
+            format!("{digest}@01"),
+            format!("sha512:{}@{}", "07".repeat(64), "01".repeat(16)),
+        ] {
             assert!(wrong.parse::<TaskId>().is_err(), "{wrong}");
         }
     }
@@ -307,8 +327,16 @@ mod tests {
             (1300 * MIB, 2 * MIB, 15 * MIB),
             (10 * 1024 * MIB, 4 * MIB, 15 * MIB),
         ] {
-            assert_eq!(u64::from(PieceSizeRule::Auto.piece_size(length).bytes()), auto, "auto {length}");
-            assert_eq!(u64::from(PieceSizeRule::Dragonfly.piece_size(length).bytes()), dragonfly, "v1 {length}");
+            assert_eq!(
+                u64::from(PieceSizeRule::Auto.piece_size(length).bytes()),
+                auto,
+                "auto {length}"
+            );
+            assert_eq!(
+                u64::from(PieceSizeRule::Dragonfly.piece_size(length).bytes()),
+                dragonfly,
+                "v1 {length}"
+            );
         }
     }
 

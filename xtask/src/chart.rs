@@ -12,7 +12,13 @@ use crate::step::{output, root};
 /// Values of the chart, and the kustomization that they stand for.
 const ALIKE: [(&str, &[&str]); 5] = [
     (".", &[]),
-    ("overlays/hijack", &["docker.ca=darter-ca", "config.hijack.hosts={registry.example.org}"]),
+    (
+        "overlays/hijack",
+        &[
+            "docker.ca=darter-ca",
+            "config.hijack.hosts={registry.example.org}",
+        ],
+    ),
     ("overlays/nodes", &["discovery=nodes"]),
     ("overlays/seed", &["seeds=2"]),
     ("overlays/selinux", &["selinux=true"]),
@@ -47,10 +53,14 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
     let mut all = vec![render(helm, &chart, OWN)?];
     for (overlay, values) in ALIKE {
         let text = render(helm, &chart, values)?;
-        let kustomized = rendered.get(overlay).with_context(|| format!("{overlay} was not rendered"))?;
+        let kustomized = rendered
+            .get(overlay)
+            .with_context(|| format!("{overlay} was not rendered"))?;
         let (ours, theirs) = (objects(&text)?, objects(kustomized)?);
         if let Some(difference) = difference("", &ours, &theirs) {
-            bail!("deploy/chart with {values:?} and deploy/kustomize/{overlay} differ at {difference}");
+            bail!(
+                "deploy/chart with {values:?} and deploy/kustomize/{overlay} differ at {difference}"
+            );
         }
         all.push(text);
     }
@@ -60,8 +70,17 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
 
 fn render(helm: &str, chart: &Path, values: &[&str]) -> Result<String> {
     let mut command = Command::new(helm);
-    command.args(["template", "darter"]).arg(chart).args(["--namespace", "kube-system"]);
-    for value in ["image.repository=registry.example.org/darter", "secret.existing=darter"].iter().chain(values) {
+    command
+        .args(["template", "darter"])
+        .arg(chart)
+        .args(["--namespace", "kube-system"]);
+    for value in [
+        "image.repository=registry.example.org/darter",
+        "secret.existing=darter",
+    ]
+    .iter()
+    .chain(values)
+    {
         command.args(["--set", value]);
     }
     output(&mut command)
@@ -69,11 +88,21 @@ fn render(helm: &str, chart: &Path, values: &[&str]) -> Result<String> {
 
 /// Probes, Service and NetworkPolicy name the ports of the configuration.
 fn follow_ports(helm: &str, chart: &Path) -> Result<()> {
-    let ports = [("peer", "15001", "7001"), ("gossip", "8002", "7002"), ("admin", "15003", "7003")];
+    let ports = [
+        ("peer", "15001", "7001"),
+        ("gossip", "8002", "7002"),
+        ("admin", "15003", "7003"),
+    ];
     let values = ports.map(|(of, _, port)| format!("config.{of}.listen=0.0.0.0:{port}"));
-    let values: Vec<_> = values.iter().map(String::as_str).chain(["seeds=1", "podMonitor=true"]).collect();
+    let values: Vec<_> = values
+        .iter()
+        .map(String::as_str)
+        .chain(["seeds=1", "podMonitor=true"])
+        .collect();
     let text = render(helm, chart, &values)?;
-    if let Some((of, port, _)) = ports.iter().find(|(_, default, port)| text.contains(default) || !text.contains(port))
+    if let Some((of, port, _)) = ports
+        .iter()
+        .find(|(_, default, port)| text.contains(default) || !text.contains(port))
     {
         bail!("deploy/chart names {port} where config.{of}.listen has another port");
     }
@@ -82,11 +111,17 @@ fn follow_ports(helm: &str, chart: &Path) -> Result<()> {
 
 /// Where no cluster can say whether there is a secret already, none may be made: it would be another one each time.
 fn refuse_without_secret(helm: &str, chart: &Path) -> Result<()> {
-    let refused =
-        Command::new(helm).args(["template", "darter"]).arg(chart).args(["--set", "image.repository=a"]).output()?;
+    let refused = Command::new(helm)
+        .args(["template", "darter"])
+        .arg(chart)
+        .args(["--set", "image.repository=a"])
+        .output()?;
     let told = String::from_utf8_lossy(&refused.stderr);
     if refused.status.success() || !told.contains("secret.existing") {
-        bail!("the chart without secret.existing: {}, {told}", refused.status);
+        bail!(
+            "the chart without secret.existing: {}, {told}",
+            refused.status
+        );
     }
     Ok(())
 }
@@ -95,19 +130,30 @@ fn refuse_without_secret(helm: &str, chart: &Path) -> Result<()> {
 /// and what makes pods start anew.
 fn objects(text: &str) -> Result<Value> {
     let mut text = text.to_owned();
-    let parse = |text: &str| serde_saphyr::from_multiple::<Value>(text).context("what was rendered is not YAML");
+    let parse = |text: &str| {
+        serde_saphyr::from_multiple::<Value>(text).context("what was rendered is not YAML")
+    };
     for object in parse(&text)? {
-        if let (Some("ConfigMap"), Some(name)) = (object["kind"].as_str(), object["metadata"]["name"].as_str()) {
+        if let (Some("ConfigMap"), Some(name)) =
+            (object["kind"].as_str(), object["metadata"]["name"].as_str())
+        {
             text = text.replace(name, "darter");
         }
     }
     let mut found = serde_json::Map::new();
     for mut object in parse(&text)?.into_iter().filter(Value::is_object) {
-        let name = format!("{} {}", object["kind"].as_str().unwrap_or_default(), object["metadata"]["name"]);
+        let name = format!(
+            "{} {}",
+            object["kind"].as_str().unwrap_or_default(),
+            object["metadata"]["name"]
+        );
         if let Some(metadata) = object["metadata"].as_object_mut() {
             metadata.remove("namespace");
         }
-        if let Some(metadata) = object.pointer_mut("/spec/template/metadata").and_then(Value::as_object_mut) {
+        if let Some(metadata) = object
+            .pointer_mut("/spec/template/metadata")
+            .and_then(Value::as_object_mut)
+        {
             metadata.remove("annotations");
         }
         if let Some(config) = object.pointer_mut("/data/agent.yaml") {
@@ -138,9 +184,15 @@ fn sort(value: &mut Value) {
 /// The first place where two values are not the same.
 fn difference(at: &str, one: &Value, other: &Value) -> Option<String> {
     if let (Value::Object(one), Value::Object(other)) = (one, other) {
-        let keys = one.keys().chain(other.keys().filter(|key| !one.contains_key(*key)));
-        let of = |fields: &serde_json::Map<String, Value>, key| fields.get(key).cloned().unwrap_or_default();
-        return keys.into_iter().find_map(|key| difference(&format!("{at}/{key}"), &of(one, key), &of(other, key)));
+        let keys = one
+            .keys()
+            .chain(other.keys().filter(|key| !one.contains_key(*key)));
+        let of = |fields: &serde_json::Map<String, Value>, key| {
+            fields.get(key).cloned().unwrap_or_default()
+        };
+        return keys
+            .into_iter()
+            .find_map(|key| difference(&format!("{at}/{key}"), &of(one, key), &of(other, key)));
     }
     (one != other).then(|| format!("{at}:\n  {one}\n  {other}"))
 }
@@ -151,13 +203,20 @@ mod tests {
 
     #[test]
     fn what_differs_is_found_and_what_may_differ_is_not() {
-        let map = "kind: ConfigMap\nmetadata: {name: darter-7hb}\ndata: {agent.yaml: \"a: 1\"}\n---\n";
+        let map =
+            "kind: ConfigMap\nmetadata: {name: darter-7hb}\ndata: {agent.yaml: \"a: 1\"}\n---\n";
         let pod = "kind: DaemonSet\nmetadata: {name: darter, namespace: a}\nspec: {uses: darter-7hb, list: [1, 2]}\n";
         let one = objects(&format!("{map}{pod}")).unwrap();
-        let same =
-            format!("{map}{pod}").replace("darter-7hb", "darter").replace("1, 2", "2, 1").replace("namespace: a", "");
+        let same = format!("{map}{pod}")
+            .replace("darter-7hb", "darter")
+            .replace("1, 2", "2, 1")
+            .replace("namespace: a", "");
         assert_eq!(difference("", &one, &objects(&same).unwrap()), None);
         let other = objects(&same.replace("a: 1", "a: 2")).unwrap();
-        assert!(difference("", &one, &other).unwrap().starts_with("/ConfigMap \"darter\"/data/agent.yaml/a:"));
+        assert!(
+            difference("", &one, &other)
+                .unwrap()
+                .starts_with("/ConfigMap \"darter\"/data/agent.yaml/a:")
+        );
     }
 }

@@ -21,9 +21,15 @@ const STEPS: [Step; 7] = [
 
 /// Runs all steps, or the one that is named.
 pub(crate) fn run(only: Option<&str>) -> Result<()> {
-    let steps: Vec<&Step> = STEPS.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)).collect();
+    let steps: Vec<&Step> = STEPS
+        .iter()
+        .filter(|(name, _)| only.is_none_or(|only| only == *name))
+        .collect();
     if steps.is_empty() {
-        bail!("no such step; there are {}", STEPS.map(|(name, _)| name).join(", "));
+        bail!(
+            "no such step; there are {}",
+            STEPS.map(|(name, _)| name).join(", ")
+        );
     }
     for (name, check) in steps {
         let start = Instant::now();
@@ -39,10 +45,21 @@ fn fmt() -> Result<()> {
 }
 
 fn clippy() -> Result<()> {
-    succeed(cargo()?.args(["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]))
+    succeed(cargo()?.args([
+        "clippy",
+        "--workspace",
+        "--all-targets",
+        "--locked",
+        "--",
+        "-D",
+        "warnings",
+    ]))
 }
 
 fn docs() -> Result<()> {
     let mut doc = cargo()?;
-    succeed(doc.args(["doc", "--workspace", "--no-deps", "--locked"]).env("RUSTDOCFLAGS", "-D warnings"))
+    succeed(
+        doc.args(["doc", "--workspace", "--no-deps", "--locked"])
+            .env("RUSTDOCFLAGS", "-D warnings"),
+    )
 }

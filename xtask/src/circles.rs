@@ -15,18 +15,31 @@ pub(crate) struct Uses(BTreeSet<(Module, Module)>);
 impl Uses {
     /// Notes what a file of the repository uses.
     pub(crate) fn note(&mut self, path: &str, text: &str) {
-        let Some((room, file)) = path.strip_suffix(".rs").and_then(|path| path.split_once("/src/")) else { return };
+        let Some((room, file)) = path
+            .strip_suffix(".rs")
+            .and_then(|path| path.split_once("/src/"))
+        else {
+            return;
+        };
         let module = name(file);
         if room == FREE
             || matches!(file, "lib" | "main")
-            || file.split('/').any(|part| matches!(part, "tests" | "faults" | "bin"))
+            || file
+                .split('/')
+                .any(|part| matches!(part, "tests" | "faults" | "bin"))
         {
             return;
         }
-        let code = text.lines().take_while(|line| !line.starts_with("#[cfg(test)]"));
+        let code = text
+            .lines()
+            .take_while(|line| !line.starts_with("#[cfg(test)]"));
         for line in code.map(|line| line.split("//").next().unwrap_or_default()) {
             // What a crate has at its top is of no module.
-            let used = line.split("crate::").skip(1).map(name).filter(|used| *used != module && is_module(used));
+            let used = line
+                .split("crate::")
+                .skip(1)
+                .map(name)
+                .filter(|used| *used != module && is_module(used));
             let place = |module: &str| (room.to_owned(), module.to_owned());
             self.0.extend(used.map(|used| (place(module), place(used))));
         }
@@ -50,7 +63,11 @@ impl Uses {
             if module == to {
                 return true;
             }
-            let used = self.0.iter().filter(|(one, _)| one == module).map(|(_, other)| other);
+            let used = self
+                .0
+                .iter()
+                .filter(|(one, _)| one == module)
+                .map(|(_, other)| other);
             next.extend(used.filter(|other| known.insert(*other)));
         }
         false
@@ -59,7 +76,9 @@ impl Uses {
 
 /// The name with which a path begins.
 fn name(path: &str) -> &str {
-    path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
+    path.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .next()
+        .unwrap_or_default()
 }
 
 /// Types and constants are not written in lower case.
@@ -74,9 +93,18 @@ mod tests {
     #[test]
     fn a_circle_is_found_however_long_it_is() {
         let mut uses = Uses::default();
-        uses.note("swarm/src/home.rs", "use crate::task::link::WAIT;\nuse crate::home::lease;\n");
-        uses.note("swarm/src/task/link.rs", "use crate::rank::order; // crate::home::Home\n");
-        uses.note("swarm/src/rank.rs", "#[cfg(test)]\nuse crate::home::Home;\n");
+        uses.note(
+            "swarm/src/home.rs",
+            "use crate::task::link::WAIT;\nuse crate::home::lease;\n",
+        );
+        uses.note(
+            "swarm/src/task/link.rs",
+            "use crate::rank::order; // crate::home::Home\n",
+        );
+        uses.note(
+            "swarm/src/rank.rs",
+            "#[cfg(test)]\nuse crate::home::Home;\n",
+        );
         uses.note("swarm/src/task/tests/net.rs", "use crate::home::Home;\n");
         uses.note("agent/store/src/rank.rs", "use crate::home::Home;\n");
         assert_eq!(uses.circles(), Vec::<String>::new());

@@ -23,8 +23,15 @@ const PLACEHOLDER: &str = "https://advisories.invalid/db";
 pub(crate) fn check() -> Result<()> {
     let program = install()?;
     let rules = root()?.join("deny.toml");
-    succeed(Command::new(&program).current_dir(root()?).args(["--locked", "check", "bans", "licenses", "sources"]))?;
-    let Some(repository) = std::env::var(ADVISORIES).ok().filter(|repository| !repository.is_empty()) else {
+    succeed(
+        Command::new(&program)
+            .current_dir(root()?)
+            .args(["--locked", "check", "bans", "licenses", "sources"]),
+    )?;
+    let Some(repository) = std::env::var(ADVISORIES)
+        .ok()
+        .filter(|repository| !repository.is_empty())
+    else {
         println!(
             "advisories: NOT CHECKED. {ADVISORIES}=https://github.com/RustSec/advisory-db does it, or the folder of a clone"
         );
@@ -37,13 +44,21 @@ pub(crate) fn check() -> Result<()> {
     }
     fs::create_dir_all(&databases)?;
     let with = databases.join("deny.toml");
-    let section =
-        format!("\n[advisories]\ndb-path = {databases:?}\ndb-urls = [{PLACEHOLDER:?}]\ngit-fetch-with-cli = true\n");
+    let section = format!(
+        "\n[advisories]\ndb-path = {databases:?}\ndb-urls = [{PLACEHOLDER:?}]\ngit-fetch-with-cli = true\n"
+    );
     fs::write(&with, fs::read_to_string(rules)? + &section)?;
-    let repository = fs::canonicalize(&repository).map_or(repository, |folder| folder.display().to_string());
+    let repository =
+        fs::canonicalize(&repository).map_or(repository, |folder| folder.display().to_string());
     let mut advisories = Command::new(program);
-    advisories.current_dir(root()?).args(["--locked", "check", "--config"]).arg(with).arg("advisories");
-    advisories.env("GIT_CONFIG_COUNT", "1").env("GIT_CONFIG_KEY_0", format!("url.{repository}.insteadOf"));
+    advisories
+        .current_dir(root()?)
+        .args(["--locked", "check", "--config"])
+        .arg(with)
+        .arg("advisories");
+    advisories
+        .env("GIT_CONFIG_COUNT", "1")
+        .env("GIT_CONFIG_KEY_0", format!("url.{repository}.insteadOf"));
     succeed(advisories.env("GIT_CONFIG_VALUE_0", PLACEHOLDER))
 }
 
@@ -54,17 +69,33 @@ fn install() -> Result<PathBuf> {
     if is_right_version(&program) {
         return Ok(program);
     }
-    println!("building cargo-deny {VERSION} into {}, once", tools.display());
+    println!(
+        "building cargo-deny {VERSION} into {}, once",
+        tools.display()
+    );
     let build = tools.join("build");
     let mut install = cargo()?;
     // Unoptimised it builds in half the time, and still checks in a few seconds.
-    install.args(["install", "cargo-deny", "--locked", "--debug", "--force", "--version", VERSION]);
-    install.arg("--root").arg(&tools).env("CARGO_TARGET_DIR", &build).env("CARGO_PROFILE_DEV_DEBUG", "false");
+    install.args([
+        "install",
+        "cargo-deny",
+        "--locked",
+        "--debug",
+        "--force",
+        "--version",
+        VERSION,
+    ]);
+    install
+        .arg("--root")
+        .arg(&tools)
+        .env("CARGO_TARGET_DIR", &build)
+        .env("CARGO_PROFILE_DEV_DEBUG", "false");
     succeed(&mut install)?;
     fs::remove_dir_all(&build).context("cannot remove what is left of the build")?;
     Ok(program)
 }
 
 fn is_right_version(program: &Path) -> bool {
-    output(Command::new(program).arg("--version")).is_ok_and(|version| version.trim().ends_with(VERSION))
+    output(Command::new(program).arg("--version"))
+        .is_ok_and(|version| version.trim().ends_with(VERSION))
 }

@@ -15,8 +15,15 @@ use crate::chart;
 use crate::step::{copy_folder, output, root, succeed, target, tool};
 
 /// The kustomizations that somebody applies; those in `base` and `components` are only parts of them.
-const RENDERED: [&str; 7] =
-    [".", "overlays/hijack", "overlays/next", "overlays/nodes", "overlays/secret", "overlays/seed", "overlays/selinux"];
+const RENDERED: [&str; 7] = [
+    ".",
+    "overlays/hijack",
+    "overlays/next",
+    "overlays/nodes",
+    "overlays/secret",
+    "overlays/seed",
+    "overlays/selinux",
+];
 
 /// An old version, one in between and the newest that kubernetes-validate knows.
 const KUBERNETES: [&str; 3] = ["1.25", "1.31", "1.37"];
@@ -40,8 +47,16 @@ pub(crate) fn check() -> Result<()> {
         fs::write(copy.join("components/secret/secret"), PLACEHOLDER)?;
         let mut rendered = BTreeMap::new();
         for overlay in RENDERED {
-            let text = output(Command::new("kubectl").arg("kustomize").arg(copy.join(overlay)))?;
-            let name = if overlay == "." { "default".to_owned() } else { overlay.replace('/', "-") };
+            let text = output(
+                Command::new("kubectl")
+                    .arg("kustomize")
+                    .arg(copy.join(overlay)),
+            )?;
+            let name = if overlay == "." {
+                "default".to_owned()
+            } else {
+                overlay.replace('/', "-")
+            };
             validate(&work, &name, &text)?;
             rendered.insert(overlay, text);
         }
@@ -59,11 +74,21 @@ pub(crate) fn check() -> Result<()> {
 fn validate(work: &Path, name: &str, rendered: &str) -> Result<()> {
     let file = work.join(format!("{name}.yaml"));
     fs::write(&file, rendered)?;
-    println!("{name}: {} objects", rendered.lines().filter(|line| line.starts_with("kind: ")).count());
+    println!(
+        "{name}: {} objects",
+        rendered
+            .lines()
+            .filter(|line| line.starts_with("kind: "))
+            .count()
+    );
     let program = tool("kubernetes-validate")?;
     if there_is(&program, &["--version"])? {
         for version in KUBERNETES {
-            succeed(Command::new(&program).args(["--strict", "--quiet", "-k", version]).arg(&file))?;
+            succeed(
+                Command::new(&program)
+                    .args(["--strict", "--quiet", "-k", version])
+                    .arg(&file),
+            )?;
         }
     }
     Ok(())
@@ -72,10 +97,16 @@ fn validate(work: &Path, name: &str, rendered: &str) -> Result<()> {
 /// Without the operator's file the overlay that takes it must not render, or agents would start with whatever is there.
 fn refuse_without_secret(kustomize: &Path) -> Result<()> {
     let mut command = Command::new("kubectl");
-    let refused = command.arg("kustomize").arg(kustomize.join("overlays/secret")).output()?;
+    let refused = command
+        .arg("kustomize")
+        .arg(kustomize.join("overlays/secret"))
+        .output()?;
     let told = String::from_utf8_lossy(&refused.stderr);
     if refused.status.success() || !told.contains("components/secret/secret") {
-        bail!("overlays/secret without its file: {}, {told}", refused.status);
+        bail!(
+            "overlays/secret without its file: {}, {told}",
+            refused.status
+        );
     }
     Ok(())
 }
@@ -95,7 +126,8 @@ fn units(work: &Path) -> Result<()> {
     let service = copy.join("darter.service");
     let text = fs::read_to_string(&service)?;
     fs::write(&service, text.replace("/usr/bin/darter", "/bin/true"))?;
-    let units = ["darter.service", "darter-proxy.socket", "docker.service"].map(|unit| copy.join(unit));
+    let units =
+        ["darter.service", "darter-proxy.socket", "docker.service"].map(|unit| copy.join(unit));
     let mut verify = Command::new("systemd-analyze");
     // Without this it looks for the machine's own units, and what those lack is not ours.
     verify
@@ -110,14 +142,23 @@ fn units(work: &Path) -> Result<()> {
     }
     // 0 is locked up, 10 is as it comes; the threshold is in tenths.
     let mut security = Command::new("systemd-analyze");
-    security.args(["security", "--offline=true", "--no-pager", "--threshold=20"]).arg(&service);
-    println!("{}", output(&mut security)?.lines().last().unwrap_or_default());
+    security
+        .args(["security", "--offline=true", "--no-pager", "--threshold=20"])
+        .arg(&service);
+    println!(
+        "{}",
+        output(&mut security)?.lines().last().unwrap_or_default()
+    );
     Ok(())
 }
 
 /// Whether a program can be run.
 fn there_is(program: &str, args: &[&str]) -> Result<bool> {
-    if Command::new(program).args(args).output().is_ok_and(|output| output.status.success()) {
+    if Command::new(program)
+        .args(args)
+        .output()
+        .is_ok_and(|output| output.status.success())
+    {
         return Ok(true);
     }
     if std::env::var_os("CI").is_some() {

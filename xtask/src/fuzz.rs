@@ -16,21 +16,34 @@ pub(crate) fn all() -> Result<()> {
 
 /// Tries one of them, with this number of mutations.
 pub(crate) fn one(name: &str, mutations: &str) -> Result<()> {
-    println!("{}", run(&[name, mutations])?.lines().last().unwrap_or_default());
+    println!(
+        "{}",
+        run(&[name, mutations])?.lines().last().unwrap_or_default()
+    );
     Ok(())
 }
 
 /// Runs the targets with the versions of the main workspace, so that what is tried is what is shipped, and most of it is built already.
 fn run(args: &[&str]) -> Result<String> {
     let fuzz = root()?.join("fuzz");
-    fs::copy(root()?.join("Cargo.lock"), fuzz.join("Cargo.lock")).context("cannot copy Cargo.lock")?;
+    fs::copy(root()?.join("Cargo.lock"), fuzz.join("Cargo.lock"))
+        .context("cannot copy Cargo.lock")?;
     let mut run = cargo()?;
-    run.args(["run", "--quiet", "--manifest-path"]).arg(fuzz.join("Cargo.toml")).arg("--").args(args);
-    let ran = run.env("CARGO_TARGET_DIR", target()?).output().context("cannot run cargo")?;
+    run.args(["run", "--quiet", "--manifest-path"])
+        .arg(fuzz.join("Cargo.toml"))
+        .arg("--")
+        .args(args);
+    let ran = run
+        .env("CARGO_TARGET_DIR", target()?)
+        .output()
+        .context("cannot run cargo")?;
     let told = String::from_utf8_lossy(&ran.stderr).into_owned();
     if !ran.status.success() {
         let lines: Vec<&str> = told.lines().collect();
-        bail!("{}", lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n"));
+        bail!(
+            "{}",
+            lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n")
+        );
     }
     Ok(told)
 }

@@ -17,13 +17,17 @@ impl Mentions {
             self.code.insert(path.to_owned(), text.to_owned());
         } else if path.ends_with(".md") {
             let quoted = text.split('`').skip(1).step_by(2).filter_map(named);
-            self.named.extend(quoted.map(|(file, name)| (path.to_owned(), file, name)));
+            self.named
+                .extend(quoted.map(|(file, name)| (path.to_owned(), file, name)));
         }
     }
 
     /// A line for each that is not there.
     pub(crate) fn dead(&self) -> Vec<String> {
-        let dead = self.named.iter().filter(|(_, file, name)| !self.has(file, name.as_deref()));
+        let dead = self
+            .named
+            .iter()
+            .filter(|(_, file, name)| !self.has(file, name.as_deref()));
         dead.map(|(document, file, name)| match name {
             Some(name) => format!("{document}: there is no `{name}` in {file}"),
             None => format!("{document}: there is no {file}"),
@@ -33,7 +37,10 @@ impl Mentions {
 
     /// Documents name files by the end of their paths.
     fn has(&self, file: &str, name: Option<&str>) -> bool {
-        let is_meant = |path: &str| path.strip_suffix(file).is_some_and(|rest| rest.is_empty() || rest.ends_with('/'));
+        let is_meant = |path: &str| {
+            path.strip_suffix(file)
+                .is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
+        };
         let mut meant = self.code.iter().filter(|(path, _)| is_meant(path));
         meant.any(|(_, text)| name.is_none_or(|name| text.contains(&format!("fn {name}"))))
     }
@@ -41,9 +48,15 @@ impl Mentions {
 
 /// `path/file.rs`, perhaps with `::name` behind it. Patterns of paths are none.
 fn named(quoted: &str) -> Option<(String, Option<String>)> {
-    let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '/' | '.'));
-    let (file, name) = quoted.split_once("::").map_or((quoted, None), |(file, name)| (file, Some(name)));
-    (file.contains('/') && file.ends_with(".rs") && is_plain(file)).then(|| (file.to_owned(), name.map(str::to_owned)))
+    let is_plain = |text: &str| {
+        text.chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '/' | '.'))
+    };
+    let (file, name) = quoted
+        .split_once("::")
+        .map_or((quoted, None), |(file, name)| (file, Some(name)));
+    (file.contains('/') && file.ends_with(".rs") && is_plain(file))
+        .then(|| (file.to_owned(), name.map(str::to_owned)))
 }
 
 #[cfg(test)]
@@ -59,7 +72,10 @@ mod tests {
             "See `task/tests.rs::it_works`, `swarm/src/task/tests.rs`, `swarm/**/tests.rs` and `foo.rs`.",
         );
         assert_eq!(mentions.dead(), [""; 0]);
-        mentions.note("docs/b.md", "See `task/tests.rs::it_fails` and `task/link.rs`.");
+        mentions.note(
+            "docs/b.md",
+            "See `task/tests.rs::it_fails` and `task/link.rs`.",
+        );
         assert_eq!(mentions.dead().len(), 2);
     }
 }

@@ -23,7 +23,11 @@ pub(crate) fn make(triple: Option<&str>) -> Result<()> {
     let triple = triple.unwrap_or(&here);
     build(triple)?;
     for path in debs(triple)? {
-        println!("{} {:.1} MiB", path.display(), fs::metadata(&path)?.len() as f64 / f64::from(1 << 20));
+        println!(
+            "{} {:.1} MiB",
+            path.display(),
+            fs::metadata(&path)?.len() as f64 / f64::from(1 << 20)
+        );
     }
     Ok(())
 }
@@ -37,7 +41,9 @@ pub(crate) fn build(triple: &str) -> Result<()> {
     } else {
         let programs = cross()?;
         let path = std::env::var("PATH").unwrap_or_default();
-        build.arg("zigbuild").env("PATH", format!("{}:{path}", programs.display()));
+        build
+            .arg("zigbuild")
+            .env("PATH", format!("{}:{path}", programs.display()));
     }
     succeed(build.args([
         "--profile=shipped",
@@ -56,7 +62,11 @@ fn cross() -> Result<PathBuf> {
     let folder = target()?.join("tools/cross");
     if !folder.join("bin/cargo-zigbuild").exists() {
         succeed(Command::new("python3").args(["-m", "venv"]).arg(&folder))?;
-        succeed(Command::new(folder.join("bin/pip")).args(["install", "--quiet"]).args(CROSS))?;
+        succeed(
+            Command::new(folder.join("bin/pip"))
+                .args(["install", "--quiet"])
+                .args(CROSS),
+        )?;
     }
     Ok(folder.join("bin"))
 }
@@ -70,7 +80,11 @@ pub(crate) fn debs(triple: &str) -> Result<Vec<PathBuf>> {
     let source = folder.join("source");
     lay_out(&source, &target()?.join(triple).join("shipped"))?;
     let mut package = Command::new("dpkg-buildpackage");
-    package.args(["--build=binary", "--no-sign", &format!("--host-arch={}", architecture(triple)?)]);
+    package.args([
+        "--build=binary",
+        "--no-sign",
+        &format!("--host-arch={}", architecture(triple)?),
+    ]);
     succeed(package.current_dir(&source))?;
     let mut made = Vec::new();
     for entry in fs::read_dir(&folder)? {
@@ -95,12 +109,18 @@ fn architecture(triple: &str) -> Result<&str> {
 fn lay_out(source: &Path, program: &Path) -> Result<()> {
     let (root, debian) = (root()?, source.join("debian"));
     copy_folder(&root.join("deploy/debian"), &debian)?;
-    fs::copy(root.join("deploy/systemd/darter.sysusers.conf"), debian.join("darter.sysusers"))?;
+    fs::copy(
+        root.join("deploy/systemd/darter.sysusers.conf"),
+        debian.join("darter.sysusers"),
+    )?;
     symlink(program, source.join("program"))?;
     symlink(&root, source.join("project"))?;
     let (commit, date) = built_from(&root)?;
     let control = fs::read_to_string(debian.join("control"))?;
-    let maintainer = control.lines().find_map(|line| line.strip_prefix("Maintainer: ")).context("no maintainer")?;
+    let maintainer = control
+        .lines()
+        .find_map(|line| line.strip_prefix("Maintainer: "))
+        .context("no maintainer")?;
     let entry = format!(
         "darter ({VERSION}) stable; urgency=medium\n\n  * Version {VERSION}, commit {commit}.\n\n -- {maintainer}  {date}\n"
     );
@@ -114,11 +134,23 @@ fn lay_out(source: &Path, program: &Path) -> Result<()> {
 /// The commit and its date, so that the same commit makes the same packages. Sources without git have the date at which they were
 /// archived, which is the commit's too, and the commit that `DARTER_COMMIT` names.
 pub(crate) fn built_from(root: &Path) -> Result<(String, String)> {
-    let said = output(Command::new("git").current_dir(root).args(["log", "-1", "--format=%H %aD"]));
-    if let Some((commit, date)) = said.as_deref().ok().and_then(|said| said.trim().split_once(' ')) {
+    let said = output(
+        Command::new("git")
+            .current_dir(root)
+            .args(["log", "-1", "--format=%H %aD"]),
+    );
+    if let Some((commit, date)) = said
+        .as_deref()
+        .ok()
+        .and_then(|said| said.trim().split_once(' '))
+    {
         return Ok((commit.to_owned(), date.to_owned()));
     }
-    let date = output(Command::new("date").current_dir(root).args(["--rfc-email", "--reference=Cargo.toml"]))?;
+    let date = output(
+        Command::new("date")
+            .current_dir(root)
+            .args(["--rfc-email", "--reference=Cargo.toml"]),
+    )?;
     let commit = std::env::var("DARTER_COMMIT").unwrap_or_else(|_| "unknown".to_owned());
     println!("there is no git repository: the packages name the commit {commit}");
     Ok((commit, date.trim().to_owned()))

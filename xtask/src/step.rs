@@ -10,13 +10,17 @@ use anyhow::{Context as _, Result, bail};
 pub(crate) fn root() -> Result<PathBuf> {
     // Cargo sets it for what it runs; the path is this machine's and so is not compiled in.
     let manifest = std::env::var_os("CARGO_MANIFEST_DIR").context("run this as `cargo xtask`")?;
-    Path::new(&manifest).parent().map(Path::to_owned).context("the crate xtask has no parent directory")
+    Path::new(&manifest)
+        .parent()
+        .map(Path::to_owned)
+        .context("the crate xtask has no parent directory")
 }
 
 /// Cargo's target directory.
 pub(crate) fn target() -> Result<PathBuf> {
     let root = root()?;
-    Ok(std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), |target| root.join(target)))
+    Ok(std::env::var_os("CARGO_TARGET_DIR")
+        .map_or_else(|| root.join("target"), |target| root.join(target)))
 }
 
 /// The same cargo that runs this.
@@ -29,23 +33,39 @@ pub(crate) fn cargo() -> Result<Command> {
 /// Where a program from PyPI is.
 pub(crate) fn tool(name: &str) -> Result<String> {
     let local = target()?.join("tools/validate/bin").join(name);
-    Ok(if local.exists() { local.to_string_lossy().into_owned() } else { name.to_owned() })
+    Ok(if local.exists() {
+        local.to_string_lossy().into_owned()
+    } else {
+        name.to_owned()
+    })
 }
 
 /// Runs a command with its output shown; any exit code but 0 is an error.
 pub(crate) fn succeed(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("cannot run {command:?}"))?;
+    let status = command
+        .status()
+        .with_context(|| format!("cannot run {command:?}"))?;
     if !status.success() {
-        bail!("{:?} {:?} ended with {status}", command.get_program(), command.get_args().collect::<Vec<_>>());
+        bail!(
+            "{:?} {:?} ended with {status}",
+            command.get_program(),
+            command.get_args().collect::<Vec<_>>()
+        );
     }
     Ok(())
 }
 
 /// Runs a command and returns its standard output.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
     if !output.status.success() {
-        bail!("{command:?} ended with {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+        bail!(
+            "{command:?} ended with {}: {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     String::from_utf8(output.stdout).context("output is not UTF-8")
 }

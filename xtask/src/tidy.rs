@@ -26,14 +26,26 @@ const UNFINISHED: [&str; 6] = [
 ];
 
 /// Beginnings of paths that exist on one machine only.
-const MACHINE_PATHS: [&str; 4] =
-    [concat!("/wo", "rk/"), concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/tmp/", "wt")];
+const MACHINE_PATHS: [&str; 4] = [
+    concat!("/wo", "rk/"),
+    concat!("/ho", "me/"),
+    concat!("/ro", "ot/"),
+    concat!("/tmp/", "wt"),
+];
 
 /// Crates that only some rooms may name, and those rooms, as beginnings of paths.
 const ROOMS: [Room; 5] = [
-    Room { crates: &["quinn", "quinn_proto", "quinn_udp"], rooms: &["agent/transport"] },
     Room {
-        crates: &["rustls", "tokio_rustls", "hyper_rustls", "rustls_native_certs"],
+        crates: &["quinn", "quinn_proto", "quinn_udp"],
+        rooms: &["agent/transport"],
+    },
+    Room {
+        crates: &[
+            "rustls",
+            "tokio_rustls",
+            "hyper_rustls",
+            "rustls_native_certs",
+        ],
         rooms: &[
             // Among peers.
             "agent/transport",
@@ -63,9 +75,18 @@ const ROOMS: [Room; 5] = [
             "chaos-tests/src/conformance",
         ],
     },
-    Room { crates: &["kube", "k8s_openapi"], rooms: &["discovery/src/kubernetes"] },
-    Room { crates: &["hickory_resolver", "hickory_proto", "hickory_net"], rooms: &["discovery/src/dns"] },
-    Room { crates: &["foca"], rooms: &["swarm/src/membership"] },
+    Room {
+        crates: &["kube", "k8s_openapi"],
+        rooms: &["discovery/src/kubernetes"],
+    },
+    Room {
+        crates: &["hickory_resolver", "hickory_proto", "hickory_net"],
+        rooms: &["discovery/src/dns"],
+    },
+    Room {
+        crates: &["foca"],
+        rooms: &["swarm/src/membership"],
+    },
 ];
 
 struct Room {
@@ -77,11 +98,14 @@ struct Room {
 pub(crate) fn check() -> Result<()> {
     let root = root()?;
     let mut git = Command::new("git");
-    git.current_dir(&root).args(["ls-files", "--cached", "--others", "--exclude-standard"]);
+    git.current_dir(&root)
+        .args(["ls-files", "--cached", "--others", "--exclude-standard"]);
     let (mut problems, mut uses, mut mentions) = (Vec::new(), Uses::default(), Mentions::default());
     for path in output(&mut git)?.lines() {
         // Deleted but not yet staged, or not text.
-        let Ok(text) = fs::read_to_string(root.join(path)) else { continue };
+        let Ok(text) = fs::read_to_string(root.join(path)) else {
+            continue;
+        };
         check_file(path, &text, &mut problems);
         uses.note(path, &text);
         mentions.note(path, &text);
@@ -97,12 +121,17 @@ pub(crate) fn check() -> Result<()> {
 fn check_file(path: &str, text: &str, problems: &mut Vec<String>) {
     for (index, line) in text.lines().enumerate() {
         let mut report = |what: String| problems.push(format!("{path}:{}: {what}", index + 1));
-        for path in MACHINE_PATHS.iter().filter(|path| begins_a_path(line, path)) {
+        for path in MACHINE_PATHS
+            .iter()
+            .filter(|path| begins_a_path(line, path))
+        {
             report(format!("`{path}` is a path of one machine"));
         }
         if path.ends_with(".rs") {
             for mark in UNFINISHED.iter().filter(|mark| contains_word(line, mark)) {
-                report(format!("`{mark}`: finish it, or write down what is missing where users read it"));
+                report(format!(
+                    "`{mark}`: finish it, or write down what is missing where users read it"
+                ));
             }
             check_rooms(path, line, &mut report);
         }
@@ -140,9 +169,15 @@ fn check_file(path: &str, text: &str, problems: &mut Vec<String>) {
 
 fn check_rooms(path: &str, line: &str, report: &mut impl FnMut(String)) {
     let code = line.split("//").next().unwrap_or_default();
-    for room in ROOMS.iter().filter(|room| !room.rooms.iter().any(|prefix| path.starts_with(prefix))) {
+    for room in ROOMS
+        .iter()
+        .filter(|room| !room.rooms.iter().any(|prefix| path.starts_with(prefix)))
+    {
         for name in room.crates.iter().filter(|name| names_a_crate(code, name)) {
-            report(format!("only {} may name the crate {name}", room.rooms.join(", ")));
+            report(format!(
+                "only {} may name the crate {name}",
+                room.rooms.join(", ")
+            ));
         }
     }
 }
@@ -155,7 +190,8 @@ fn names_a_crate(code: &str, name: &str) -> bool {
         // `net::quinn::` is a module of ours, `aquinn::` another name, `::quinn::` the crate.
         let path = before.strip_suffix("::").unwrap_or(before);
         let starts = !path.ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == '"');
-        let used = after.starts_with("::") || (before.trim_end().ends_with("use") && !after.starts_with('_'));
+        let used = after.starts_with("::")
+            || (before.trim_end().ends_with("use") && !after.starts_with('_'));
         if starts && used {
             return true;
         }
@@ -167,7 +203,8 @@ fn names_a_crate(code: &str, name: &str) -> bool {
 /// Whether the line has a path that begins like this, as opposed to one that has a folder of such a name inside.
 fn begins_a_path(line: &str, start: &str) -> bool {
     let inside = |c: char| c.is_alphanumeric() || matches!(c, '_' | '-' | '.');
-    line.match_indices(start).any(|(at, _)| !line[..at].ends_with(inside))
+    line.match_indices(start)
+        .any(|(at, _)| !line[..at].ends_with(inside))
 }
 
 /// Whether the line has the word with nothing of a word around it.
@@ -181,10 +218,16 @@ fn contains_word(line: &str, word: &str) -> bool {
 
 /// Whether a line of a member's manifest gives a dependency a version of its own.
 fn names_a_version(line: &str) -> bool {
-    let Some((key, value)) = line.split_once('=') else { return false };
+    let Some((key, value)) = line.split_once('=') else {
+        return false;
+    };
     let (key, value) = (key.trim(), value.trim());
-    let is_number = value.strip_prefix('"').is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
-    let elsewhere = ["version = \"", "path = \"../", "git = \""].iter().any(|mark| value.contains(mark));
+    let is_number = value
+        .strip_prefix('"')
+        .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    let elsewhere = ["version = \"", "path = \"../", "git = \""]
+        .iter()
+        .any(|mark| value.contains(mark));
     elsewhere || (is_number && !["edition", "rust-version", "version"].contains(&key))
 }
 
@@ -200,22 +243,58 @@ mod tests {
 
     #[test]
     fn a_crate_is_named_in_its_room_only() {
-        assert_eq!(problems("agent/transport/src/quic.rs", "//! x\nuse quinn::Endpoint;\n"), 0);
-        assert_eq!(problems("agent/exchange/src/pull.rs", "//! x\nuse quinn::Endpoint;\n"), 1);
-        assert_eq!(problems("agent/exchange/src/pull.rs", "//! x\nfn f(c: quinn::Connection) {}\n"), 1);
-        assert_eq!(problems("agent/exchange/src/pull.rs", "//! x\nlet e = ::rustls::Error::General;\n"), 1);
         assert_eq!(
-            problems("agent/exchange/src/pull.rs", "//! x\nuse crate::transport::quinn::Thing; // quinn::Endpoint\n"),
+            problems(
+                "agent/transport/src/quic.rs",
+                "//! x\nuse quinn::Endpoint;\n"
+            ),
             0
         );
-        assert_eq!(problems("agent/exchange/src/pull.rs", "//! quinn::Endpoint\n"), 0);
-        assert_eq!(problems("swarm/src/home.rs", "//! x\nuse foca::Timer;\n"), 1);
+        assert_eq!(
+            problems(
+                "agent/exchange/src/pull.rs",
+                "//! x\nuse quinn::Endpoint;\n"
+            ),
+            1
+        );
+        assert_eq!(
+            problems(
+                "agent/exchange/src/pull.rs",
+                "//! x\nfn f(c: quinn::Connection) {}\n"
+            ),
+            1
+        );
+        assert_eq!(
+            problems(
+                "agent/exchange/src/pull.rs",
+                "//! x\nlet e = ::rustls::Error::General;\n"
+            ),
+            1
+        );
+        assert_eq!(
+            problems(
+                "agent/exchange/src/pull.rs",
+                "//! x\nuse crate::transport::quinn::Thing; // quinn::Endpoint\n"
+            ),
+            0
+        );
+        assert_eq!(
+            problems("agent/exchange/src/pull.rs", "//! quinn::Endpoint\n"),
+            0
+        );
+        assert_eq!(
+            problems("swarm/src/home.rs", "//! x\nuse foca::Timer;\n"),
+            1
+        );
     }
 
     #[test]
     fn unfinished_work_is_found_as_a_word() {
         assert_eq!(problems("a.rs", concat!("//! x\n// TO", "DO later\n")), 1);
-        assert_eq!(problems("a.rs", concat!("//! x\nlet x = todo", "!();\n")), 1);
+        assert_eq!(
+            problems("a.rs", concat!("//! x\nlet x = todo", "!();\n")),
+            1
+        );
         assert_eq!(problems("a.rs", concat!("//! x\nlet MAXX", "XY = 1;\n")), 0);
     }
 
@@ -223,19 +302,40 @@ mod tests {
     fn files_have_headers_lints_and_an_end() {
         assert_eq!(problems("a.rs", "fn main() {}\n"), 1);
         assert_eq!(problems("a/mod.rs", "//! x\n"), 1);
-        assert_eq!(problems("a.rs", &format!("//! x\n{}", "\n".repeat(FILE_LINES_MAX))), 1);
+        assert_eq!(
+            problems("a.rs", &format!("//! x\n{}", "\n".repeat(FILE_LINES_MAX))),
+            1
+        );
         assert_eq!(problems("a/Cargo.toml", "[package]\n"), 1);
         assert_eq!(problems("rust-toolchain.toml", ""), 1);
         assert_eq!(problems("README.md", concat!("see /wo", "rk/x\n")), 1);
-        assert_eq!(problems("README.md", concat!("see swarm/src/ho", "me/lease.rs\n")), 0);
+        assert_eq!(
+            problems("README.md", concat!("see swarm/src/ho", "me/lease.rs\n")),
+            0
+        );
     }
 
     #[test]
     fn versions_stand_in_the_root_only() {
         let manifest = |line: &str| format!("[lints]\nworkspace = true\n{line}\n");
         assert_eq!(problems("a/Cargo.toml", &manifest("serde = \"1.0\"")), 1);
-        assert_eq!(problems("a/Cargo.toml", &manifest("serde = { version = \"1\", features = [] }")), 1);
-        assert_eq!(problems("a/Cargo.toml", &manifest("serde.workspace = true")), 0);
-        assert_eq!(problems("a/Cargo.toml", &manifest("serde = { workspace = true, features = [\"derive\"] }")), 0);
+        assert_eq!(
+            problems(
+                "a/Cargo.toml",
+                &manifest("serde = { version = \"1\", features = [] }")
+            ),
+            1
+        );
+        assert_eq!(
+            problems("a/Cargo.toml", &manifest("serde.workspace = true")),
+            0
+        );
+        assert_eq!(
+            problems(
+                "a/Cargo.toml",
+                &manifest("serde = { workspace = true, features = [\"derive\"] }")
+            ),
+            0
+        );
     }
 }

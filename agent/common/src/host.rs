@@ -38,7 +38,8 @@ impl HostPort {
 /// Why a text names no host.
 const URL: &str = "a host is wanted here, as in registry.example.org:5000, not a URL";
 const PORT: &str = "the port is not a number between 1 and 65535";
-const HOST: &str = "neither a host name nor an IP address (IPv6 addresses with a port stand in brackets)";
+const HOST: &str =
+    "neither a host name nor an IP address (IPv6 addresses with a port stand in brackets)";
 const PATTERN: &str = "a pattern is *.suffix, as in *.example.org";
 
 impl FromStr for HostPort {
@@ -49,13 +50,23 @@ impl FromStr for HostPort {
             return Err(URL);
         }
         if let Ok(ip) = text.parse::<IpAddr>() {
-            return Ok(Self { host: ip.to_string(), port: None });
+            return Ok(Self {
+                host: ip.to_string(),
+                port: None,
+            });
         }
         if let Some(rest) = text.strip_prefix('[') {
             let (ip, port) = rest.split_once(']').ok_or(HOST)?;
             let ip = ip.parse::<Ipv6Addr>().map_err(|_| HOST)?;
-            let port = if port.is_empty() { None } else { Some(port.strip_prefix(':').ok_or(PORT)?) };
-            return Ok(Self { host: ip.to_string(), port: port.map(parse_port).transpose()? });
+            let port = if port.is_empty() {
+                None
+            } else {
+                Some(port.strip_prefix(':').ok_or(PORT)?)
+            };
+            return Ok(Self {
+                host: ip.to_string(),
+                port: port.map(parse_port).transpose()?,
+            });
         }
         let (host, port) = match text.split_once(':') {
             Some((host, port)) => (host, Some(parse_port(port)?)),
@@ -64,7 +75,10 @@ impl FromStr for HostPort {
         if host.parse::<IpAddr>().is_err() && (host.ends_with('.') || !is_host_name(host)) {
             return Err(HOST);
         }
-        Ok(Self { host: host.to_ascii_lowercase(), port })
+        Ok(Self {
+            host: host.to_ascii_lowercase(),
+            port,
+        })
     }
 }
 
@@ -94,7 +108,8 @@ impl HostPattern {
     pub fn matches(&self, host: &str, port: u16) -> bool {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         let named = if self.below {
-            host.strip_suffix(&self.host.host).is_some_and(|rest| rest.len() > 1 && rest.ends_with('.'))
+            host.strip_suffix(&self.host.host)
+                .is_some_and(|rest| rest.len() > 1 && rest.ends_with('.'))
         } else {
             host == self.host.host
         };
@@ -117,9 +132,14 @@ impl FromStr for HostPattern {
             if text.contains('*') {
                 return Err(PATTERN);
             }
-            return Ok(Self { host: text.parse()?, below: false });
+            return Ok(Self {
+                host: text.parse()?,
+                below: false,
+            });
         };
-        let host: HostPort = suffix.parse().map_err(|error| if suffix.contains('*') { PATTERN } else { error })?;
+        let host: HostPort = suffix
+            .parse()
+            .map_err(|error| if suffix.contains('*') { PATTERN } else { error })?;
         if host.host.parse::<IpAddr>().is_ok() {
             return Err(PATTERN);
         }
@@ -143,13 +163,18 @@ pub fn is_host_name(host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     let label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
+            && label
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
     host.len() <= NAME_BYTES_MAX
         && host.split('.').all(label)
-        && host.rsplit('.').next().is_some_and(|last| last.bytes().any(|byte| byte.is_ascii_alphabetic()))
+        && host
+            .rsplit('.')
+            .next()
+            .is_some_and(|last| last.bytes().any(|byte| byte.is_ascii_alphabetic()))
 }
 
 fn parse_port(text: &str) -> Result<u16, &'static str> {
@@ -165,7 +190,11 @@ mod tests {
     fn hosts_are_parsed_and_printed_alike() {
         for (text, host, port) in [
             ("registry.example.org", "registry.example.org", None),
-            ("Registry.Example.org:5000", "registry.example.org", Some(5000)),
+            (
+                "Registry.Example.org:5000",
+                "registry.example.org",
+                Some(5000),
+            ),
             ("10.77.0.1:5000", "10.77.0.1", Some(5000)),
             ("10.77.0.1", "10.77.0.1", None),
             ("fd00::1", "fd00::1", None),
@@ -202,8 +231,18 @@ mod tests {
             ("registry.example.org", "Registry.Example.org", 443, true),
             ("registry.example.org", "registry.example.org.", 8443, true),
             ("registry.example.org", "a.registry.example.org", 443, false),
-            ("registry.example.org:5000", "registry.example.org", 5000, true),
-            ("registry.example.org:5000", "registry.example.org", 443, false),
+            (
+                "registry.example.org:5000",
+                "registry.example.org",
+                5000,
+                true,
+            ),
+            (
+                "registry.example.org:5000",
+                "registry.example.org",
+                443,
+                false,
+            ),
             ("*.example.org", "a.example.org", 443, true),
             ("*.example.org", "a.b.example.org", 443, true),
             ("*.example.org", "example.org", 443, false),
@@ -213,10 +252,21 @@ mod tests {
             ("[fd00::1]:5000", "fd00::1", 5000, true),
         ] {
             let parsed: HostPattern = pattern.parse().unwrap();
-            assert_eq!(parsed.matches(host, port), expected, "{pattern} {host}:{port}");
+            assert_eq!(
+                parsed.matches(host, port),
+                expected,
+                "{pattern} {host}:{port}"
+            );
             assert_eq!(parsed.to_string(), pattern);
         }
-        for text in ["*", "*.", "a.*.org", "*.*.org", "*example.org", "*.10.0.0.1"] {
+        for text in [
+            "*",
+            "*.",
+            "a.*.org",
+            "*.*.org",
+            "*example.org",
+            "*.10.0.0.1",
+        ] {
             assert!(text.parse::<HostPattern>().is_err(), "{text}");
         }
     }

@@ -22,7 +22,14 @@ pub const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 /// An `Accept` for every kind of manifest that registries keep.
 #[must_use]
 pub fn accept() -> String {
-    [OCI_INDEX, DOCKER_LIST, OCI_MANIFEST, DOCKER_MANIFEST, DOCKER_SCHEMA_1].join(", ")
+    [
+        OCI_INDEX,
+        DOCKER_LIST,
+        OCI_MANIFEST,
+        DOCKER_MANIFEST,
+        DOCKER_SCHEMA_1,
+    ]
+    .join(", ")
 }
 
 /// A manifest of any kind: what it does not list is empty.

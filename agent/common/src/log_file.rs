@@ -25,7 +25,11 @@ impl LogFile {
         }
         let file = File::options().create(true).append(true).open(path)?;
         let bytes = file.metadata()?.len();
-        let mut log = Self { path: path.to_path_buf(), file, bytes };
+        let mut log = Self {
+            path: path.to_path_buf(),
+            file,
+            bytes,
+        };
         if log.bytes > BYTES_MAX {
             log.begin_anew()?;
         }
@@ -98,7 +102,10 @@ mod tests {
     #[test]
     fn a_long_log_becomes_the_old_one_and_an_older_one_goes() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, old) = (dir.path().join("logs/a.log"), dir.path().join("logs/a.log.1"));
+        let (path, old) = (
+            dir.path().join("logs/a.log"),
+            dir.path().join("logs/a.log.1"),
+        );
         let mut log = LogFile::open(&path).unwrap();
         log.write_all(b"first\n").unwrap();
         drop(log);

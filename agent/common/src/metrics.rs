@@ -18,7 +18,8 @@ use prometheus_client::registry::{Metric, Registry, Unit};
 pub use self::closed::ClosedPorts;
 pub use self::files::{FileFailure, Files};
 pub use self::labels::{
-    DropLabel, DropReason, FallbackLabel, FallbackReason, PieceOrigin, TcpFallback, TcpFallbackLabel, Way,
+    DropLabel, DropReason, FallbackLabel, FallbackReason, PieceOrigin, TcpFallback,
+    TcpFallbackLabel, Way,
 };
 use self::labels::{SourceLabel, TransportLabel};
 pub use self::missed::{Asked, Miss, Missed, Misses, PassedBytes};
@@ -77,23 +78,50 @@ impl Default for Metrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("darter");
         let all = &mut registry;
-        let build =
-            [("version", env!("CARGO_PKG_VERSION")), ("arch", std::env::consts::ARCH), ("os", std::env::consts::OS)];
+        let build = [
+            ("version", env!("CARGO_PKG_VERSION")),
+            ("arch", std::env::consts::ARCH),
+            ("os", std::env::consts::OS),
+        ];
         all.register("build", "What is running", Info::new(build.to_vec()));
         let metrics = Self {
-            registry_bytes: bytes(all, "registry_received", "Blob bytes read from registries for the swarm"),
-            registry_requests: plain(all, "registry_requests", "Requests to registries for blob bytes"),
+            registry_bytes: bytes(
+                all,
+                "registry_received",
+                "Blob bytes read from registries for the swarm",
+            ),
+            registry_requests: plain(
+                all,
+                "registry_requests",
+                "Requests to registries for blob bytes",
+            ),
             fallbacks: plain(all, "fallbacks", "Fallbacks to the registry, by reason"),
-            peer_received_bytes: bytes(all, "peer_received", "Piece bytes received from peers and found right"),
-            peer_wrong_bytes: bytes(all, "peer_wrong", "Piece bytes received from peers and found wrong"),
+            peer_received_bytes: bytes(
+                all,
+                "peer_received",
+                "Piece bytes received from peers and found right",
+            ),
+            peer_wrong_bytes: bytes(
+                all,
+                "peer_wrong",
+                "Piece bytes received from peers and found wrong",
+            ),
             peer_sent_bytes: bytes(all, "peer_sent", "Piece bytes sent to peers"),
             received_over: bytes(
                 all,
                 "peer_received_over",
                 "Piece bytes received from peers and found right, by transport",
             ),
-            sent_over: bytes(all, "peer_sent_over", "Piece bytes sent to peers, by transport"),
-            upload_slots: plain(all, "upload_slots", "Pieces that may leave for peers at a time"),
+            sent_over: bytes(
+                all,
+                "peer_sent_over",
+                "Piece bytes sent to peers, by transport",
+            ),
+            upload_slots: plain(
+                all,
+                "upload_slots",
+                "Pieces that may leave for peers at a time",
+            ),
             // In both directions.
             tcp_connections: plain(all, "tcp_connections", "Open TCP connections with peers"),
             tcp_fallbacks: plain(
@@ -103,29 +131,53 @@ impl Default for Metrics {
             ),
             closed_ports: ClosedPorts::default(),
             peers_refused: plain(all, "peers_refused", "Peers refused at the handshake"),
-            client_bytes: bytes(all, "client_sent", "Blob bytes sent to clients from the store"),
+            client_bytes: bytes(
+                all,
+                "client_sent",
+                "Blob bytes sent to clients from the store",
+            ),
             // For malformed digests and forbidden hosts, for example.
-            client_refusals: plain(all, "client_refusals", "Client requests that the agent refused"),
-            passed_bytes: bytes(all, "passed", "Bytes passed from upstreams to clients outside the swarm"),
+            client_refusals: plain(
+                all,
+                "client_refusals",
+                "Client requests that the agent refused",
+            ),
+            passed_bytes: bytes(
+                all,
+                "passed",
+                "Bytes passed from upstreams to clients outside the swarm",
+            ),
             tunnels: Tunnels::new(bytes(
                 all,
                 "tunnelled",
                 "Those of them that came through tunnels, unread and past the swarm",
             )),
             misses: Misses::default(),
-            ahead: plain(all, "layers_ahead", "Layers started before a client asked for them"),
+            ahead: plain(
+                all,
+                "layers_ahead",
+                "Layers started before a client asked for them",
+            ),
             unread_bytes: bytes(
                 all,
                 "unread",
                 "Bytes of layers started ahead of a client that then did not ask for them",
             ),
             // The registry was not asked then.
-            tags_known: plain(all, "tags_known", "Times that the cluster knew what a tag means"),
+            tags_known: plain(
+                all,
+                "tags_known",
+                "Times that the cluster knew what a tag means",
+            ),
             files: Files::new(all),
             active_tasks: plain(all, "active_tasks", "Pulls in progress"),
             pieces: plain(all, "pieces", "Pieces stored, by source"),
             evictions: plain(all, "evictions", "Blobs thrown out of the cache"),
-            poisoned: plain(all, "poisoned_blobs", "Blobs that did not match their digest"),
+            poisoned: plain(
+                all,
+                "poisoned_blobs",
+                "Blobs that did not match their digest",
+            ),
             members: plain(all, "members", "Live members, this one included"),
             members_lost: plain(
                 all,
@@ -149,12 +201,28 @@ impl Default for Metrics {
             cache_bytes: bytes(all, "cache", "Bytes in the cache"),
             cache_limit_bytes: bytes(all, "cache_limit", "Bytes that the cache may hold"),
             // 0 if the file system does not say so.
-            cache_free_bytes: bytes(all, "cache_free", "Bytes that are free on the file system of the cache"),
-            runtime_blobs: plain(all, "runtime_blobs", "Blobs of the container runtime that peers can get from here"),
-            alone: plain(all, "alone", "1 while no member answers although some are sought"),
+            cache_free_bytes: bytes(
+                all,
+                "cache_free",
+                "Bytes that are free on the file system of the cache",
+            ),
+            runtime_blobs: plain(
+                all,
+                "runtime_blobs",
+                "Blobs of the container runtime that peers can get from here",
+            ),
+            alone: plain(
+                all,
+                "alone",
+                "1 while no member answers although some are sought",
+            ),
             isolated: plain(all, "isolated", "1 while the registry alone is asked"),
             // By gossip.
-            known_tasks: plain(all, "known_tasks", "Blobs that other members are known to have or to be getting"),
+            known_tasks: plain(
+                all,
+                "known_tasks",
+                "Blobs that other members are known to have or to be getting",
+            ),
             holders: plain(
                 all,
                 "holders",
@@ -167,8 +235,16 @@ impl Default for Metrics {
             drop(metrics.fallbacks.get_or_create(&FallbackLabel { reason }));
         }
         for transport in [Way::Quic, Way::Tcp] {
-            drop(metrics.received_over.get_or_create(&TransportLabel { transport }));
-            drop(metrics.sent_over.get_or_create(&TransportLabel { transport }));
+            drop(
+                metrics
+                    .received_over
+                    .get_or_create(&TransportLabel { transport }),
+            );
+            drop(
+                metrics
+                    .sent_over
+                    .get_or_create(&TransportLabel { transport }),
+            );
         }
         metrics
     }
@@ -191,24 +267,32 @@ fn bytes<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help:
 impl Metrics {
     /// Counts one fallback.
     pub fn fallback(&self, reason: FallbackReason) {
-        self.fallbacks.get_or_create(&FallbackLabel { reason }).inc();
+        self.fallbacks
+            .get_or_create(&FallbackLabel { reason })
+            .inc();
     }
 
     /// Counts one stream that went over QUIC instead of TCP.
     pub fn tcp_fallback(&self, reason: TcpFallback) {
-        self.tcp_fallbacks.get_or_create(&TcpFallbackLabel { reason }).inc();
+        self.tcp_fallbacks
+            .get_or_create(&TcpFallbackLabel { reason })
+            .inc();
     }
 
     /// Counts a piece that came from a peer and was right.
     pub fn received(&self, way: Way, bytes: u64) {
         self.peer_received_bytes.inc_by(bytes);
-        self.received_over.get_or_create(&TransportLabel { transport: way }).inc_by(bytes);
+        self.received_over
+            .get_or_create(&TransportLabel { transport: way })
+            .inc_by(bytes);
     }
 
     /// Counts a piece that was sent to a peer.
     pub fn sent(&self, way: Way, bytes: u64) {
         self.peer_sent_bytes.inc_by(bytes);
-        self.sent_over.get_or_create(&TransportLabel { transport: way }).inc_by(bytes);
+        self.sent_over
+            .get_or_create(&TransportLabel { transport: way })
+            .inc_by(bytes);
     }
 
     /// Notes a tunnel that the proxy cannot read to a host, given as in `registry.example.org` or `10.0.0.1:5000`.
@@ -230,7 +314,9 @@ impl Metrics {
 
     /// Counts one dropped datagram.
     pub fn dropped(&self, reason: DropReason) {
-        self.gossip_dropped.get_or_create(&DropLabel { reason }).inc();
+        self.gossip_dropped
+            .get_or_create(&DropLabel { reason })
+            .inc();
     }
 
     /// All of it, as it is exposed.
@@ -248,12 +334,20 @@ mod tests {
     use super::*;
 
     /// The page for operators, which has a row for each metric.
-    const PAGE: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations.md"));
+    const PAGE: &str = include_str!(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/operations.md"
+    ));
 
     /// What operators watch agents with.
-    const DASHBOARD: &str =
-        include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/monitoring/dashboard.json"));
-    const ALERTS: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/monitoring/alerts.yaml"));
+    const DASHBOARD: &str = include_str!(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../deploy/monitoring/dashboard.json"
+    ));
+    const ALERTS: &str = include_str!(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../deploy/monitoring/alerts.yaml"
+    ));
 
     #[test]
     fn every_metric_is_explained_and_nothing_else() {
@@ -264,7 +358,9 @@ mod tests {
         metrics.dropped(DropReason::Full);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, metrics.exposition()).unwrap();
-        let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+        let kinds = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
         let exported: BTreeSet<String> = kinds
             .map(|(name, kind)| match kind {
                 "counter" => format!("{name}_total"),
@@ -272,14 +368,22 @@ mod tests {
                 _ => name.to_owned(),
             })
             .collect();
-        let rows = PAGE.lines().filter_map(|line| line.strip_prefix("| `darter_")?.split_once(['`', '{']));
+        let rows = PAGE
+            .lines()
+            .filter_map(|line| line.strip_prefix("| `darter_")?.split_once(['`', '{']));
         let explained: BTreeSet<String> = rows.map(|(name, _)| format!("darter_{name}")).collect();
         assert_eq!(exported, explained);
         for text in [DASHBOARD, ALERTS] {
             let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-            let watched: BTreeSet<String> =
-                words.filter(|word| word.starts_with("darter_")).map(str::to_owned).collect();
-            assert!(!watched.is_empty() && watched.is_subset(&exported), "{:?}", watched.difference(&exported));
+            let watched: BTreeSet<String> = words
+                .filter(|word| word.starts_with("darter_"))
+                .map(str::to_owned)
+                .collect();
+            assert!(
+                !watched.is_empty() && watched.is_subset(&exported),
+                "{:?}",
+                watched.difference(&exported)
+            );
         }
     }
 }

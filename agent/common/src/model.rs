@@ -14,7 +14,11 @@ pub const SCHEME: &str = "hf://";
 pub const HUB: &str = "https://huggingface.co";
 
 /// What stands for itself in a part of a path.
-const PART: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const PART: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// The longest list of files that is read: 100,000 files take 10 MiB.
 pub const LIST_BYTES_MAX: usize = 32 << 20;
@@ -63,7 +67,8 @@ impl FromStr for Model {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "a model is named as in hf://ORG/MODEL, hf://ORG/MODEL@REVISION/FILE".to_owned();
+        let wrong =
+            || "a model is named as in hf://ORG/MODEL, hf://ORG/MODEL@REVISION/FILE".to_owned();
         let rest = text.strip_prefix(SCHEME).ok_or_else(wrong)?;
         let (kind, rest) = match rest.split_once('/') {
             Some(("datasets", rest)) => ("datasets", rest),
@@ -71,10 +76,16 @@ impl FromStr for Model {
             _ => ("models", rest),
         };
         let mut parts = rest.trim_end_matches('/').splitn(3, '/');
-        let (organisation, name) = (parts.next().unwrap_or_default(), parts.next().ok_or_else(wrong)?);
+        let (organisation, name) = (
+            parts.next().unwrap_or_default(),
+            parts.next().ok_or_else(wrong)?,
+        );
         let (name, revision) = name.split_once('@').unwrap_or((name, "main"));
         let plain = |part: &str| {
-            !part.trim_matches('.').is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
+            !part.trim_matches('.').is_empty()
+                && part
+                    .bytes()
+                    .all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
         };
         if !plain(organisation) || !plain(name) || revision.is_empty() {
             return Err(wrong());
@@ -99,19 +110,41 @@ impl Model {
     /// Where a hub says what files there are, and their lengths and digests.
     #[must_use]
     pub fn list(&self, hub: &str) -> Option<Uri> {
-        let Self { kind, repository, revision, .. } = self;
+        let Self {
+            kind,
+            repository,
+            revision,
+            ..
+        } = self;
         let revision = utf8_percent_encode(revision, PART);
-        format!("{}/api/{kind}/{repository}/revision/{revision}?blobs=true", hub.trim_end_matches('/')).parse().ok()
+        format!(
+            "{}/api/{kind}/{repository}/revision/{revision}?blobs=true",
+            hub.trim_end_matches('/')
+        )
+        .parse()
+        .ok()
     }
 
     /// Where a hub has a file, in the commit if that is known.
     #[must_use]
     pub fn url(&self, hub: &str, commit: Option<&str>, file: &str) -> Option<Uri> {
-        let kind = if self.kind == "models" { String::new() } else { format!("{}/", self.kind) };
+        let kind = if self.kind == "models" {
+            String::new()
+        } else {
+            format!("{}/", self.kind)
+        };
         let revision = utf8_percent_encode(commit.unwrap_or(&self.revision), PART);
-        let parts: Vec<String> = file.split('/').map(|part| utf8_percent_encode(part, PART).to_string()).collect();
+        let parts: Vec<String> = file
+            .split('/')
+            .map(|part| utf8_percent_encode(part, PART).to_string())
+            .collect();
         let (hub, repository) = (hub.trim_end_matches('/'), &self.repository);
-        format!("{hub}/{kind}{repository}/resolve/{revision}/{}", parts.join("/")).parse().ok()
+        format!(
+            "{hub}/{kind}{repository}/resolve/{revision}/{}",
+            parts.join("/")
+        )
+        .parse()
+        .ok()
     }
 }
 
@@ -123,19 +156,46 @@ mod tests {
     #[test]
     fn models_are_named_as_the_hubs_own_programs_name_them() {
         for (name, url) in [
-            ("hf://org/model/a/b c.bin", "https://h/x/org/model/resolve/main/a/b%20c.bin"),
-            ("hf://org/model@refs%2Fpr%2F1/a", "https://h/x/org/model/resolve/refs%2Fpr%2F1/a"),
-            ("hf://datasets/org/set@v1/a", "https://h/x/datasets/org/set/resolve/v1/a"),
+            (
+                "hf://org/model/a/b c.bin",
+                "https://h/x/org/model/resolve/main/a/b%20c.bin",
+            ),
+            (
+                "hf://org/model@refs%2Fpr%2F1/a",
+                "https://h/x/org/model/resolve/refs%2Fpr%2F1/a",
+            ),
+            (
+                "hf://datasets/org/set@v1/a",
+                "https://h/x/datasets/org/set/resolve/v1/a",
+            ),
         ] {
             let model: Model = name.parse().unwrap();
-            assert_eq!(model.url("https://h/x/", None, model.file.as_ref().unwrap()).unwrap(), url, "{name}");
+            assert_eq!(
+                model
+                    .url("https://h/x/", None, model.file.as_ref().unwrap())
+                    .unwrap(),
+                url,
+                "{name}"
+            );
         }
         let whole: Model = "hf://org/model/".parse().unwrap();
-        assert_eq!((whole.file.as_ref(), whole.to_string().as_str()), (None, "org/model"));
-        assert_eq!(whole.list(HUB).unwrap(), "https://huggingface.co/api/models/org/model/revision/main?blobs=true");
-        for wrong in
-            ["hf://", "hf://model", "org/model", "hf://org/..", "hf://org/mo del", "hf://org/model@", "hf:///a"]
-        {
+        assert_eq!(
+            (whole.file.as_ref(), whole.to_string().as_str()),
+            (None, "org/model")
+        );
+        assert_eq!(
+            whole.list(HUB).unwrap(),
+            "https://huggingface.co/api/models/org/model/revision/main?blobs=true"
+        );
+        for wrong in [
+            "hf://",
+            "hf://model",
+            "org/model",
+            "hf://org/..",
+            "hf://org/mo del",
+            "hf://org/model@",
+            "hf:///a",
+        ] {
             assert!(wrong.parse::<Model>().is_err(), "{wrong}");
         }
     }

@@ -40,7 +40,14 @@ struct Owed {
 impl RateLimit {
     /// A limit that follows `rate`.
     pub fn following(rate: Arc<AtomicU64>) -> Self {
-        Self { rate, owed: Mutex::new(Owed { bytes: 0.0, at: Instant::now() }), turn: tokio::sync::Mutex::default() }
+        Self {
+            rate,
+            owed: Mutex::new(Owed {
+                bytes: 0.0,
+                at: Instant::now(),
+            }),
+            turn: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Counts bytes that have moved.
@@ -74,7 +81,10 @@ impl RateLimit {
         let mut owed = lock(&self.owed);
         let now = Instant::now();
         let paid = now.saturating_duration_since(owed.at).as_secs_f64() * rate;
-        *owed = Owed { bytes: (owed.bytes - paid).max(0.0) + bytes as f64, at: now };
+        *owed = Owed {
+            bytes: (owed.bytes - paid).max(0.0) + bytes as f64,
+            at: now,
+        };
         owed.bytes
     }
 }
@@ -101,18 +111,31 @@ impl RateLimits {
     pub fn new(download: u64, upload: u64, per_task: u64) -> Arc<Self> {
         let limit = |rate| RateLimit::following(Arc::new(AtomicU64::new(rate)));
         let per_task = Arc::new(AtomicU64::new(per_task));
-        Arc::new(Self { download: limit(download), upload: limit(upload), per_task })
+        Arc::new(Self {
+            download: limit(download),
+            upload: limit(upload),
+            per_task,
+        })
     }
 
     /// Changes them, for what moves already as well.
     pub fn set(&self, download: u64, upload: u64, per_task: u64) {
-        let limits = [(&self.download.rate, download), (&self.upload.rate, upload), (&self.per_task, per_task)];
-        limits.into_iter().for_each(|(limit, rate)| limit.store(rate, Ordering::Relaxed));
+        let limits = [
+            (&self.download.rate, download),
+            (&self.upload.rate, upload),
+            (&self.per_task, per_task),
+        ];
+        limits
+            .into_iter()
+            .for_each(|(limit, rate)| limit.store(rate, Ordering::Relaxed));
     }
 
     /// The limits of a task that begins.
     pub fn task(self: &Arc<Self>) -> TaskLimit {
-        TaskLimit { node: self.clone(), own: RateLimit::following(self.per_task.clone()) }
+        TaskLimit {
+            node: self.clone(),
+            own: RateLimit::following(self.per_task.clone()),
+        }
     }
 }
 
@@ -210,8 +233,14 @@ mod tests {
                 begin.elapsed()
             };
             let (lifted, raised, ()) = tokio::join!(lifted, raised, change);
-            assert!(lifted <= Duration::from_secs(11) && !task.is_set(), "{lifted:?}");
-            assert!(Duration::from_secs(12) < raised && raised < Duration::from_secs(15), "{raised:?}");
+            assert!(
+                lifted <= Duration::from_secs(11) && !task.is_set(),
+                "{lifted:?}"
+            );
+            assert!(
+                Duration::from_secs(12) < raised && raised < Duration::from_secs(15),
+                "{raised:?}"
+            );
             assert!(!RateLimits::new(0, 0, 0).task().is_set());
         });
     }

@@ -12,30 +12,49 @@ pub struct Size(pub u64);
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = [(1_u64 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB")];
-        let (unit, name) = units.into_iter().find(|(unit, _)| self.0 >= *unit).unwrap_or((1 << 10, "KiB"));
+        let (unit, name) = units
+            .into_iter()
+            .find(|(unit, _)| self.0 >= *unit)
+            .unwrap_or((1 << 10, "KiB"));
         write!(f, "{:.1} {name}", self.0 as f64 / unit as f64)
     }
 }
 
 /// The first of a list, and how many more there are.
-pub fn named<T: fmt::Display>(all: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>) -> String {
+pub fn named<T: fmt::Display>(
+    all: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>,
+) -> String {
     let all = all.into_iter();
     let more = all.len().saturating_sub(NAMED_MAX);
     let named: Vec<_> = all.take(NAMED_MAX).map(|one| one.to_string()).collect();
     let named = named.join(", ");
-    if more > 0 { format!("{named} and {more} more") } else { named }
+    if more > 0 {
+        format!("{named} and {more} more")
+    } else {
+        named
+    }
 }
 
 /// Text from elsewhere as a person may see it: on one line, and without what moves a terminal's cursor or turns the direction of
 /// reading. U+FFFD stands where such a character was.
 pub fn plain(text: &str) -> Cow<'_, str> {
-    if text.contains(is_hidden) { text.replace(is_hidden, "\u{fffd}").into() } else { text.into() }
+    if text.contains(is_hidden) {
+        text.replace(is_hidden, "\u{fffd}").into()
+    } else {
+        text.into()
+    }
 }
 
 /// Data for programs, of which people see no more than of [`plain`] text. It means the same.
 pub fn plain_json(data: &serde_json::Value) -> String {
     // What is hidden and stands there as it is stands in a string, and is no pair of UTF-16.
-    let escaped = |c: char| if is_hidden(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
+    let escaped = |c: char| {
+        if is_hidden(c) {
+            format!("\\u{:04x}", u32::from(c))
+        } else {
+            c.to_string()
+        }
+    };
     data.to_string().chars().map(escaped).collect()
 }
 
@@ -43,14 +62,20 @@ pub fn plain_json(data: &serde_json::Value) -> String {
 /// (Unicode's Bidi_Control).
 fn is_hidden(c: char) -> bool {
     c.is_control()
-        || matches!(c, '\u{2028}' | '\u{2029}' | '\u{61c}' | '\u{200e}' | '\u{200f}')
+        || matches!(
+            c,
+            '\u{2028}' | '\u{2029}' | '\u{61c}' | '\u{200e}' | '\u{200f}'
+        )
         || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// An error with all its causes.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    causes
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
 }
 
 #[cfg(test)]
@@ -63,14 +88,23 @@ mod tests {
     fn what_is_not_seen_does_nothing_to_a_terminal() {
         for (text, shown) in [
             ("library/größe 層", "library/größe 層"),
-            ("a\u{9b}31mred\u{1b}[2J\r\nb\t\u{7f}", "a\u{fffd}31mred\u{fffd}[2J\u{fffd}\u{fffd}b\u{fffd}\u{fffd}"),
-            ("invoice\u{202e}gnp.exe\u{2069}\u{200f}", "invoice\u{fffd}gnp.exe\u{fffd}\u{fffd}"),
+            (
+                "a\u{9b}31mred\u{1b}[2J\r\nb\t\u{7f}",
+                "a\u{fffd}31mred\u{fffd}[2J\u{fffd}\u{fffd}b\u{fffd}\u{fffd}",
+            ),
+            (
+                "invoice\u{202e}gnp.exe\u{2069}\u{200f}",
+                "invoice\u{fffd}gnp.exe\u{fffd}\u{fffd}",
+            ),
         ] {
             assert_eq!(plain(text), shown);
             let data = json!({text: [text, 1]});
             let json = plain_json(&data);
             assert!(!json.contains(is_hidden), "{json:?}");
-            assert_eq!(serde_json::from_str::<serde_json::Value>(&json).ok(), Some(data));
+            assert_eq!(
+                serde_json::from_str::<serde_json::Value>(&json).ok(),
+                Some(data)
+            );
         }
     }
 }

@@ -4,8 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// Where packets to other networks would go: addresses for documentation (RFC 5737, RFC 3849), so that even a mistake
 /// could reach nobody.
-const ELSEWHERE: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+const ELSEWHERE: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
 
 /// Discard; any port but 0 will do.
 const PORT: u16 = 9;
@@ -13,7 +15,11 @@ const PORT: u16 = 9;
 /// The address that packets to `destination` leave from; none without a route. An address of this host is its own source.
 #[must_use]
 pub fn source(destination: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if destination.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(SocketAddr::new(destination, PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
@@ -47,7 +53,11 @@ pub fn is_for_others(ip: IpAddr) -> bool {
 #[must_use]
 pub fn outward(v4: bool, v6: bool) -> Option<IpAddr> {
     let wanted = |ip: &IpAddr| if ip.is_ipv4() { v4 } else { v6 };
-    let mut sources = ELSEWHERE.into_iter().chain(attached()).filter(wanted).filter_map(source);
+    let mut sources = ELSEWHERE
+        .into_iter()
+        .chain(attached())
+        .filter(wanted)
+        .filter_map(source);
     sources.find(|ip| is_for_others(*ip))
 }
 
@@ -61,7 +71,11 @@ pub fn leads_out() -> [bool; 2] {
 fn attached() -> Vec<IpAddr> {
     let v4 = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let v6 = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
-    v4.lines().filter_map(network_v4).map(IpAddr::V4).chain(v6.lines().filter_map(own_v6).map(IpAddr::V6)).collect()
+    v4.lines()
+        .filter_map(network_v4)
+        .map(IpAddr::V4)
+        .chain(v6.lines().filter_map(own_v6).map(IpAddr::V6))
+        .collect()
 }
 
 /// The first address of a line's network in the kernel's table of routes, as proc(5) describes it.
@@ -74,7 +88,9 @@ fn network_v4(line: &str) -> Option<Ipv4Addr> {
 
 /// The address in a line of the kernel's table of IPv6 addresses.
 fn own_v6(line: &str) -> Option<Ipv6Addr> {
-    u128::from_str_radix(line.split_whitespace().next()?, 16).ok().map(Ipv6Addr::from)
+    u128::from_str_radix(line.split_whitespace().next()?, 16)
+        .ok()
+        .map(Ipv6Addr::from)
 }
 
 /// Two addresses beside this one. At least one of them is not the network's own or its broadcast address.
@@ -102,7 +118,9 @@ mod tests {
         for last in [1, 2, 253, 254] {
             let beside = neighbours([10, 0, 0, last].into());
             assert!(
-                beside.iter().any(|ip| ![IpAddr::from([10, 0, 0, 0]), [10, 0, 0, 255].into()].contains(ip)),
+                beside
+                    .iter()
+                    .any(|ip| ![IpAddr::from([10, 0, 0, 0]), [10, 0, 0, 255].into()].contains(ip)),
                 "{last}"
             );
         }
@@ -110,7 +128,10 @@ mod tests {
 
     #[test]
     fn kernel_tables_are_read() {
-        let route = format!("eth0\t{:08X}\t00000000\t0001", u32::from_ne_bytes([10, 77, 3, 0]));
+        let route = format!(
+            "eth0\t{:08X}\t00000000\t0001",
+            u32::from_ne_bytes([10, 77, 3, 0])
+        );
         assert_eq!(network_v4(&route), Some(Ipv4Addr::new(10, 77, 3, 1)));
         assert_eq!(network_v4("Iface\tDestination\tGateway"), None);
         assert_eq!(network_v4("eth0\t00000000\t0102000A\t0003"), None);

@@ -13,7 +13,9 @@ pub const EXIT_USAGE: u8 = 2;
 #[must_use]
 pub fn print(text: &str) -> ExitCode {
     match write(&format!("{text}\n")) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => fail(&format!("cannot write: {error}")),
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            fail(&format!("cannot write: {error}"))
+        }
         _ => ExitCode::SUCCESS,
     }
 }

@@ -28,6 +28,13 @@ pub fn version() -> String {
 /// [`version`] without the program's name.
 #[must_use]
 pub fn build() -> String {
-    let (version, arch, os) = (env!("CARGO_PKG_VERSION"), std::env::consts::ARCH, std::env::consts::OS);
-    format!("{version} ({arch}-{os}) commit {}", commit().unwrap_or("unknown"))
+    let (version, arch, os) = (
+        env!("CARGO_PKG_VERSION"),
+        std::env::consts::ARCH,
+        std::env::consts::OS,
+    );
+    format!(
+        "{version} ({arch}-{os}) commit {}",
+        commit().unwrap_or("unknown")
+    )
 }

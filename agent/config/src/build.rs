@@ -19,8 +19,8 @@ use super::repositories::Repositories;
 use super::scalar::{self, Parsed};
 use super::tree::Node;
 use super::types::{
-    Admin, Cache, Endpoints, Gossip, Hijack, Identity, Limits, MirrorListener, Node as ThisNode, Peer, Proxy, Redacted,
-    Registry, RegistryMirror, Rule,
+    Admin, Cache, Endpoints, Gossip, Hijack, Identity, Limits, MirrorListener, Node as ThisNode,
+    Peer, Proxy, Redacted, Registry, RegistryMirror, Rule,
 };
 use super::{Config, DRAIN, coverage, host, quantity, sources};
 
@@ -49,7 +49,11 @@ const ALL_DIRECT: &str = "every one of the rules is direct, and what none of the
 pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
     let mut warnings = Vec::new();
     reader.sections();
-    let mirrors = reader.each(reader.node("registry_mirror.listeners"), "registry_mirror.listeners", mirror_listener);
+    let mirrors = reader.each(
+        reader.node("registry_mirror.listeners"),
+        "registry_mirror.listeners",
+        mirror_listener,
+    );
     let listeners = Listeners {
         proxy: reader.value("proxy.listen", scalar::listen),
         peer: check::for_members(reader, "peer.listen"),
@@ -62,10 +66,15 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
     let token = admin_token(reader);
     let public_metrics = reader.value("admin.public_metrics", scalar::boolean);
     let secret_file = reader.nullable("secret_file", scalar::file);
-    let secrets = secret_file.as_deref().map_or_else(Vec::new, |file| secrets(reader, file));
+    let secrets = secret_file
+        .as_deref()
+        .map_or_else(Vec::new, |file| secrets(reader, file));
     let peers = reader.given("secret_file");
     if !peers {
-        warnings.push("secret_file is not set: this agent is a proxy only, without gossip and peers".to_owned());
+        warnings.push(
+            "secret_file is not set: this agent is a proxy only, without gossip and peers"
+                .to_owned(),
+        );
     }
     let node = node(reader, &listeners, peers);
     let tls = reader.node("proxy.tls").and_then(|node| {
@@ -75,14 +84,23 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
     let transport = reader.value("peer.transport", scalar::transport);
     let discovery = sources::discovery(reader, listeners.gossip);
     if peers && sources::name_nobody(&discovery) {
-        warnings.push("discovery names nobody: this agent stays alone until another one names it".to_owned());
+        warnings.push(
+            "discovery names nobody: this agent stays alone until another one names it".to_owned(),
+        );
     }
     let cache = cache(reader, node.as_ref().map_or(Role::Node, |node| node.role));
     let limits = limits(reader);
     let remote = reader.nullable("registry_mirror.remote", scalar::registry_url);
     let direct = reader.value("registry_mirror.direct", scalar::boolean);
-    let (hf, pypi) = (reader.nullable("endpoints.hf", scalar::hub), reader.nullable("endpoints.pypi", scalar::index));
-    let endpoints = Endpoints { listen: listeners.endpoints, hf, pypi };
+    let (hf, pypi) = (
+        reader.nullable("endpoints.hf", scalar::hub),
+        reader.nullable("endpoints.pypi", scalar::index),
+    );
+    let endpoints = Endpoints {
+        listen: listeners.endpoints,
+        hf,
+        pypi,
+    };
     let rules = reader.each(reader.node("rules"), "rules", rule);
     if !rules.is_empty() && rules.iter().all(|rule| rule.direct) {
         warnings.push(ALL_DIRECT.to_owned());
@@ -92,8 +110,16 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
     let repositories = Repositories::read(reader);
     for host in repositories.registries() {
         // An empty entry with a port would hide the settings of one without.
-        let any_port = registries.get(&HostPort { port: None, ..host.clone() }).cloned();
-        if !registries.keys().any(|named| named.in_image_names() == host.in_image_names()) {
+        let any_port = registries
+            .get(&HostPort {
+                port: None,
+                ..host.clone()
+            })
+            .cloned();
+        if !registries
+            .keys()
+            .any(|named| named.in_image_names() == host.in_image_names())
+        {
             registries.insert(host.clone(), any_port.unwrap_or_default());
         }
     }
@@ -115,14 +141,30 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
         node: node?,
         secret_file,
         secrets,
-        proxy: Proxy { listen: listeners.proxy?, tls },
-        peer: Peer { listen: listeners.peer?, transport: transport? },
-        gossip: Gossip { listen: listeners.gossip? },
-        admin: Admin { listen: listeners.admin?, token, public_metrics: public_metrics? },
+        proxy: Proxy {
+            listen: listeners.proxy?,
+            tls,
+        },
+        peer: Peer {
+            listen: listeners.peer?,
+            transport: transport?,
+        },
+        gossip: Gossip {
+            listen: listeners.gossip?,
+        },
+        admin: Admin {
+            listen: listeners.admin?,
+            token,
+            public_metrics: public_metrics?,
+        },
         discovery,
         cache: cache?,
         limits: limits?,
-        registry_mirror: RegistryMirror { remote, direct: direct?, listeners: mirrors },
+        registry_mirror: RegistryMirror {
+            remote,
+            direct: direct?,
+            listeners: mirrors,
+        },
         endpoints,
         rules,
         hijack,
@@ -146,15 +188,22 @@ fn secrets(reader: &mut Reader<'_>, file: &Path) -> Vec<Redacted<Vec<u8>>> {
         return Vec::new();
     }
     files::secrets(file).unwrap_or_else(|problems| {
-        problems.into_iter().for_each(|problem| reader.problem("secret_file", problem));
+        problems
+            .into_iter()
+            .for_each(|problem| reader.problem("secret_file", problem));
         Vec::new()
     })
 }
 
 fn admin_token(reader: &mut Reader<'_>) -> Option<Arc<Redacted<String>>> {
     const PATH: &str = "admin.token_file";
-    let file = reader.nullable(PATH, scalar::file).filter(|file| !reader.skips(file.display()))?;
-    files::token(&file).map_err(|problem| reader.problem(PATH, problem)).ok().map(Arc::new)
+    let file = reader
+        .nullable(PATH, scalar::file)
+        .filter(|file| !reader.skips(file.display()))?;
+    files::token(&file)
+        .map_err(|problem| reader.problem(PATH, problem))
+        .ok()
+        .map(Arc::new)
 }
 
 fn node(reader: &mut Reader<'_>, listeners: &Listeners, peers: bool) -> Option<ThisNode> {
@@ -170,7 +219,17 @@ fn node(reader: &mut Reader<'_>, listeners: &Listeners, peers: bool) -> Option<T
     let advertise_found = check::finds_address(reader, listeners);
     let name = name.unwrap_or_else(host::name);
     let (cluster, advertise, role) = (cluster?, advertise?, role?);
-    Some(ThisNode { name, host_names, cluster, advertise, advertise_found, zone, kubernetes_node, startup_taint, role })
+    Some(ThisNode {
+        name,
+        host_names,
+        cluster,
+        advertise,
+        advertise_found,
+        zone,
+        kubernetes_node,
+        startup_taint,
+        role,
+    })
 }
 
 /// The certificate and the key that a mapping names: two files, or none of both.
@@ -187,7 +246,9 @@ fn identity(reader: &mut Reader<'_>, map: &Node, path: &str) -> Option<Arc<Ident
     match files::identity(&cert, &key) {
         Ok(identity) => Some(Arc::new(identity)),
         Err(problems) => {
-            problems.into_iter().for_each(|(key, message)| reader.problem_in(map, path, key, message));
+            problems
+                .into_iter()
+                .for_each(|(key, message)| reader.problem_in(map, path, key, message));
             None
         }
     }
@@ -201,9 +262,10 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
         reader.problem("cache.dir", format!("{} {objection}", dir.display()));
     }
     let max_size = reader.value("cache.max_size", |text| match scalar::space(text)? {
-        Space::Bytes(bytes) if bytes < CACHE_BYTES_MIN => {
-            Err(format!("less than {} MiB, the largest piece", CACHE_BYTES_MIN >> 20))
-        }
+        Space::Bytes(bytes) if bytes < CACHE_BYTES_MIN => Err(format!(
+            "less than {} MiB, the largest piece",
+            CACHE_BYTES_MIN >> 20
+        )),
         Space::Percent(0) => Err("a cache of nothing can hold no piece".to_owned()),
         size => Ok(size),
     });
@@ -212,7 +274,9 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
         free => Ok(free),
     });
     let idle = reader.nullable("cache.idle", |text| match quantity::duration(text)? {
-        Duration::ZERO => Err("must be longer than nothing, or every blob would be forgotten at once".to_owned()),
+        Duration::ZERO => {
+            Err("must be longer than nothing, or every blob would be forgotten at once".to_owned())
+        }
         idle => Ok(idle),
     });
     let scrub = reader.nullable("cache.scrub", |text| match quantity::duration(text)? {
@@ -220,59 +284,115 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
         scrub => Ok(scrub),
     });
     let runtime_blobs = reader.nullable("cache.runtime_blobs", scalar::absolute);
-    if let Some(dir) = runtime_blobs.iter().find(|dir| !reader.offline && dir.join("blobs").is_dir()) {
-        let message = format!("{} has the blobs in a directory of its own: add /blobs", dir.display());
+    if let Some(dir) = runtime_blobs
+        .iter()
+        .find(|dir| !reader.offline && dir.join("blobs").is_dir())
+    {
+        let message = format!(
+            "{} has the blobs in a directory of its own: add /blobs",
+            dir.display()
+        );
         reader.problem("cache.runtime_blobs", message);
     }
     let runtime_socket = reader.nullable("cache.runtime_socket", scalar::absolute);
     if runtime_socket.is_some() && !reader.given("cache.runtime_blobs") {
-        reader.problem("cache.runtime_socket", "needs cache.runtime_blobs, where the blobs of the listed images are");
+        reader.problem(
+            "cache.runtime_socket",
+            "needs cache.runtime_blobs, where the blobs of the listed images are",
+        );
     }
     let by_role = match role {
         Role::Node => IDLE_NODE,
         Role::Seed => IDLE_SEED,
     };
     let idle = idle.unwrap_or(by_role);
-    Some(Cache { dir: dir?, max_size: max_size?, min_free: min_free?, idle, scrub, runtime_blobs, runtime_socket })
+    Some(Cache {
+        dir: dir?,
+        max_size: max_size?,
+        min_free: min_free?,
+        idle,
+        scrub,
+        runtime_blobs,
+        runtime_socket,
+    })
 }
 
 fn limits(reader: &mut Reader<'_>) -> Option<Limits> {
     let mut limit = |path| {
         reader.value(path, |text| match scalar::rate(text)? {
-            1..RATE_MIN => Err("less than 256K, at which pulls would be given up; 0 is no limit".to_owned()),
+            1..RATE_MIN => {
+                Err("less than 256K, at which pulls would be given up; 0 is no limit".to_owned())
+            }
             rate => Ok(rate),
         })
     };
-    let (download, upload, per_task) = (limit("limits.download"), limit("limits.upload"), limit("limits.per_task"));
-    Some(Limits { download: download?, upload: upload?, per_task: per_task? })
+    let (download, upload, per_task) = (
+        limit("limits.download"),
+        limit("limits.upload"),
+        limit("limits.per_task"),
+    );
+    Some(Limits {
+        download: download?,
+        upload: upload?,
+        per_task: per_task?,
+    })
 }
 
 fn mirror_listener(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<MirrorListener> {
     const MISSING: &str = "a mirror has a port of its own, and one registry behind it";
     let map = reader.map(node, path, &["listen", "remote"])?;
     let listen = reader.required(map, &node.place, path, "listen", MISSING, scalar::listen);
-    let remote = reader.required(map, &node.place, path, "remote", MISSING, scalar::registry_url);
-    Some(MirrorListener { listen: listen?, remote: remote? })
+    let remote = reader.required(
+        map,
+        &node.place,
+        path,
+        "remote",
+        MISSING,
+        scalar::registry_url,
+    );
+    Some(MirrorListener {
+        listen: listen?,
+        remote: remote?,
+    })
 }
 
 fn rule(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Rule> {
     const MISSING: &str = "the expression that a URL is searched for";
-    let map = reader.map(node, path, &["regex", "direct", "use_https", "redirect", "filter"])?;
+    let map = reader.map(
+        node,
+        path,
+        &["regex", "direct", "use_https", "redirect", "filter"],
+    )?;
     let regex = reader.required(map, &node.place, path, "regex", MISSING, scalar::regex);
-    let direct = reader.field(map, path, "direct", scalar::boolean).unwrap_or(false);
-    let use_https = reader.field(map, path, "use_https", scalar::boolean).unwrap_or(false);
+    let direct = reader
+        .field(map, path, "direct", scalar::boolean)
+        .unwrap_or(false);
+    let use_https = reader
+        .field(map, path, "use_https", scalar::boolean)
+        .unwrap_or(false);
     let redirect = reader.field(map, path, "redirect", parsed::<HostPort>);
     let filter = reader.field(map, path, "filter", |text| Ok(text.to_owned()));
-    Some(Rule { regex: regex?, direct, use_https, redirect, filter })
+    Some(Rule {
+        regex: regex?,
+        direct,
+        use_https,
+        redirect,
+        filter,
+    })
 }
 
 fn hijack(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Hijack {
     const HOSTS: &str = "hijack.hosts";
     let hosts = reader.scalars(reader.node(HOSTS), HOSTS, parsed::<HostPattern>);
     if !hosts.is_empty() && !reader.given("hijack.cert") && !reader.given("hijack.key") {
-        reader.problem(HOSTS, "hosts are named, but neither hijack.cert nor hijack.key (darter gen-ca makes both)");
+        reader.problem(
+            HOSTS,
+            "hosts are named, but neither hijack.cert nor hijack.key (darter gen-ca makes both)",
+        );
     }
-    let identity = reader.node("hijack").and_then(|map| identity(reader, map, "hijack"));
+    let identity = reader
+        .node("hijack")
+        .and_then(|map| identity(reader, map, "hijack"));
     if let Some(identity) = &identity {
         warnings.extend(coverage::warnings(identity, &hosts));
     }
@@ -282,7 +402,9 @@ fn hijack(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Hijack {
 fn registries(reader: &mut Reader<'_>) -> BTreeMap<HostPort, Registry> {
     const PATH: &str = "registries";
     let mut registries = BTreeMap::new();
-    let map = reader.node(PATH).and_then(|node| reader.any_map(node, PATH));
+    let map = reader
+        .node(PATH)
+        .and_then(|node| reader.any_map(node, PATH));
     for entry in map.map_or(&[][..], Node::entries) {
         let path = join(PATH, &entry.key);
         let host = entry.key.parse::<HostPort>();
@@ -295,23 +417,47 @@ fn registries(reader: &mut Reader<'_>) -> BTreeMap<HostPort, Registry> {
             && registries.insert(host.clone(), registry).is_some()
             && host.to_string() != entry.key
         {
-            reader.problem_at(&entry.place, path, "the same host is given twice in two spellings");
+            reader.problem_at(
+                &entry.place,
+                path,
+                "the same host is given twice in two spellings",
+            );
         }
     }
     registries
 }
 
 fn registry(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Registry> {
-    let map = reader.map(node, path, &["insecure_http", "ca_file", "tag_ttl", "via", "credentials_file"])?;
-    let insecure_http = reader.field(map, path, "insecure_http", scalar::boolean).unwrap_or(false);
+    let map = reader.map(
+        node,
+        path,
+        &[
+            "insecure_http",
+            "ca_file",
+            "tag_ttl",
+            "via",
+            "credentials_file",
+        ],
+    )?;
+    let insecure_http = reader
+        .field(map, path, "insecure_http", scalar::boolean)
+        .unwrap_or(false);
     let ca_file = reader.field(map, path, "ca_file", scalar::file);
     let tag_ttl = reader.field(map, path, "tag_ttl", scalar::tag_ttl);
     let via = reader.field(map, path, "via", scalar::via);
     if ca_file.is_some() && insecure_http {
-        reader.problem_in(map, path, "ca_file", "of no use with insecure_http: true, which speaks no TLS");
+        reader.problem_in(
+            map,
+            path,
+            "ca_file",
+            "of no use with insecure_http: true, which speaks no TLS",
+        );
     }
     let mut authorities = Vec::new();
-    if let Some(file) = ca_file.as_ref().filter(|file| !reader.skips(file.display())) {
+    if let Some(file) = ca_file
+        .as_ref()
+        .filter(|file| !reader.skips(file.display()))
+    {
         match files::authorities(file) {
             Ok(found) => authorities = found,
             Err(message) => reader.problem_in(map, path, "ca_file", message),
@@ -320,13 +466,22 @@ fn registry(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Registry
     let credentials_file = reader.field(map, path, "credentials_file", scalar::file);
     let checked = match (&credentials_file, &via) {
         (Some(_), None) => Err("needs `via`, the registry that the credentials are for".to_owned()),
-        (Some(file), Some(via)) if !reader.skips(file.display()) => files::check_credentials(file, via),
+        (Some(file), Some(via)) if !reader.skips(file.display()) => {
+            files::check_credentials(file, via)
+        }
         _ => Ok(()),
     };
     if let Err(message) = checked {
         reader.problem_in(map, path, "credentials_file", message);
     }
-    Some(Registry { insecure_http, ca_file, authorities, tag_ttl, via, credentials_file })
+    Some(Registry {
+        insecure_http,
+        ca_file,
+        authorities,
+        tag_ttl,
+        via,
+        credentials_file,
+    })
 }
 
 /// A scalar of a type that parses itself.

@@ -44,8 +44,14 @@ impl Listeners {
             ("admin.listen", Tcp, self.admin),
             ("endpoints.listen", Tcp, self.endpoints),
         ];
-        let mirrors = self.mirrors.iter().map(|listen| ("registry_mirror.listeners", Tcp, Some(*listen)));
-        all.into_iter().chain(mirrors).filter_map(|(key, protocol, listen)| Some((key, protocol, listen?))).collect()
+        let mirrors = self
+            .mirrors
+            .iter()
+            .map(|listen| ("registry_mirror.listeners", Tcp, Some(*listen)));
+        all.into_iter()
+            .chain(mirrors)
+            .filter_map(|(key, protocol, listen)| Some((key, protocol, listen?)))
+            .collect()
     }
 
     fn all_loopback(&self) -> Option<bool> {
@@ -58,10 +64,16 @@ impl Listeners {
 pub(super) fn for_members(reader: &mut Reader<'_>, key: &'static str) -> Option<SocketAddr> {
     let listen = reader.value(key, scalar::listen)?;
     let v6 = match reader.node(ADVERTISE).map(|node| &node.value) {
-        Some(Value::Scalar(advertised)) => scalar::ip(advertised.trim()).is_ok_and(|ip| ip.is_ipv6()),
+        Some(Value::Scalar(advertised)) => {
+            scalar::ip(advertised.trim()).is_ok_and(|ip| ip.is_ipv6())
+        }
         _ => !reader.offline && has_v6_alone(),
     };
-    Some(if v6 && !reader.given(key) { SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), listen.port()) } else { listen })
+    Some(if v6 && !reader.given(key) {
+        SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), listen.port())
+    } else {
+        listen
+    })
 }
 
 /// Whether this host reaches other networks over IPv6 alone. It may have IPv4 for its own containers.
@@ -74,13 +86,22 @@ pub(super) fn listeners(reader: &mut Reader<'_>, listeners: &Listeners) {
     let opened = listeners.opened();
     for (at, (key, protocol, listen)) in opened.iter().enumerate() {
         let ip = listen.ip();
-        let repeated = opened.iter().take(at).any(|(before, _, other)| before == key && other == listen);
+        let repeated = opened
+            .iter()
+            .take(at)
+            .any(|(before, _, other)| before == key && other == listen);
         if !repeated && !ip.is_unspecified() && !is_own(reader, ip) {
             reader.problem(key, format!("{ip} is not an address of this host"));
         }
-        let taken = opened.iter().take(at).find(|(_, other, before)| other == protocol && overlap(*before, *listen));
+        let taken = opened
+            .iter()
+            .take(at)
+            .find(|(_, other, before)| other == protocol && overlap(*before, *listen));
         if let Some((before, ..)) = taken {
-            reader.problem(key, format!("port {} is taken by {before} already", listen.port()));
+            reader.problem(
+                key,
+                format!("port {} is taken by {before} already", listen.port()),
+            );
         }
     }
 }
@@ -100,7 +121,11 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
 }
 
 /// The address that peers are told: the one that is given, or else found. `peers` is whether there will be any.
-pub(super) fn advertise(reader: &mut Reader<'_>, listeners: &Listeners, peers: bool) -> Option<IpAddr> {
+pub(super) fn advertise(
+    reader: &mut Reader<'_>,
+    listeners: &Listeners,
+    peers: bool,
+) -> Option<IpAddr> {
     if !reader.given(ADVERTISE) {
         return default_advertise(reader, listeners, peers);
     }
@@ -114,13 +139,25 @@ pub(super) fn advertise(reader: &mut Reader<'_>, listeners: &Listeners, peers: b
     if !is_own(reader, ip) {
         reader.problem(ADVERTISE, format!("{ip} is not an address of this host"));
     } else if ip.is_loopback() && !listeners.all_loopback()? {
-        reader.problem(ADVERTISE, format!("{ip} is loopback, which is allowed only if every listener is on loopback"));
+        reader.problem(
+            ADVERTISE,
+            format!("{ip} is loopback, which is allowed only if every listener is on loopback"),
+        );
     } else {
-        for (key, listen) in [("peer.listen", listeners.peer?), ("gossip.listen", listeners.gossip?)] {
+        for (key, listen) in [
+            ("peer.listen", listeners.peer?),
+            ("gossip.listen", listeners.gossip?),
+        ] {
             if !reaches(ip, listen) {
-                let instead = if listen.ip().is_unspecified() { Ipv6Addr::UNSPECIFIED.into() } else { ip };
+                let instead = if listen.ip().is_unspecified() {
+                    Ipv6Addr::UNSPECIFIED.into()
+                } else {
+                    ip
+                };
                 let instead = SocketAddr::new(instead, listen.port());
-                let message = format!("{ip} does not reach {key}, which is {listen}; {key} may be \"{instead}\"");
+                let message = format!(
+                    "{ip} does not reach {key}, which is {listen}; {key} may be \"{instead}\""
+                );
                 reader.problem(ADVERTISE, message);
             }
         }
@@ -130,17 +167,40 @@ pub(super) fn advertise(reader: &mut Reader<'_>, listeners: &Listeners, peers: b
 
 /// Whether nothing in the configuration says at which address peers reach this host, and any that it has would do.
 pub(super) fn finds_address(reader: &Reader<'_>, listeners: &Listeners) -> bool {
-    let anywhere = |listen: Option<SocketAddr>| listen.map(|listen| listen.ip()).filter(IpAddr::is_unspecified);
-    !reader.given(ADVERTISE) && anywhere(listeners.peer).is_some_and(|ip| anywhere(listeners.gossip) == Some(ip))
+    let anywhere = |listen: Option<SocketAddr>| {
+        listen
+            .map(|listen| listen.ip())
+            .filter(IpAddr::is_unspecified)
+    };
+    !reader.given(ADVERTISE)
+        && anywhere(listeners.peer).is_some_and(|ip| anywhere(listeners.gossip) == Some(ip))
 }
 
 /// The address that the listeners name, or else the one that this host is known by elsewhere.
-fn default_advertise(reader: &mut Reader<'_>, listeners: &Listeners, peers: bool) -> Option<IpAddr> {
-    let reached = [("peer.listen", listeners.peer?), ("gossip.listen", listeners.gossip?)];
-    let named = reached.iter().map(|(_, listen)| listen.ip()).find(|ip| !ip.is_unspecified());
+fn default_advertise(
+    reader: &mut Reader<'_>,
+    listeners: &Listeners,
+    peers: bool,
+) -> Option<IpAddr> {
+    let reached = [
+        ("peer.listen", listeners.peer?),
+        ("gossip.listen", listeners.gossip?),
+    ];
+    let named = reached
+        .iter()
+        .map(|(_, listen)| listen.ip())
+        .find(|ip| !ip.is_unspecified());
     let v6 = reached.iter().all(|(_, listen)| listen.is_ipv6());
-    let v4 = reached.iter().all(|(_, listen)| listen.is_ipv4() || listen.ip().is_unspecified());
-    let ip = named.or_else(|| if reader.offline { None } else { host::outward(v4, v6) });
+    let v4 = reached
+        .iter()
+        .all(|(_, listen)| listen.is_ipv4() || listen.ip().is_unspecified());
+    let ip = named.or_else(|| {
+        if reader.offline {
+            None
+        } else {
+            host::outward(v4, v6)
+        }
+    });
     if !peers || (reader.offline && ip.is_none()) {
         // Nobody is told, so anything will do.
         return Some(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
@@ -149,25 +209,46 @@ fn default_advertise(reader: &mut Reader<'_>, listeners: &Listeners, peers: bool
         // One of them was given, and the other one may go without.
         for (key, listen) in reached.into_iter().filter(|(_, listen)| listen.is_ipv4()) {
             let port = listen.port();
-            reader.problem(key, format!("{listen} is IPv4, and this host has IPv6 alone; \"[::]:{port}\" takes both"));
+            reader.problem(
+                key,
+                format!(
+                    "{listen} is IPv4, and this host has IPv6 alone; \"[::]:{port}\" takes both"
+                ),
+            );
         }
         return None;
     }
     let Some(ip) = ip else {
-        reader.problem(ADVERTISE, "this host has no address that others could reach; name one");
+        reader.problem(
+            ADVERTISE,
+            "this host has no address that others could reach; name one",
+        );
         return None;
     };
     if ip.is_loopback() && !listeners.all_loopback()? {
-        reader.problem("peer.listen", "loopback, so that no peer can reach it, while other listeners are not");
-    } else if let Some((key, listen)) = reached.into_iter().find(|(_, listen)| !reaches(ip, *listen)) {
-        reader.problem(key, format!("{listen} is not reached at {ip}, the address that peers would be told"));
+        reader.problem(
+            "peer.listen",
+            "loopback, so that no peer can reach it, while other listeners are not",
+        );
+    } else if let Some((key, listen)) = reached
+        .into_iter()
+        .find(|(_, listen)| !reaches(ip, *listen))
+    {
+        reader.problem(
+            key,
+            format!("{listen} is not reached at {ip}, the address that peers would be told"),
+        );
     }
     Some(ip)
 }
 
 /// Whether packets to `ip` arrive at a socket bound to `listen`.
 fn reaches(ip: IpAddr, listen: SocketAddr) -> bool {
-    if listen.ip().is_unspecified() { ip.is_ipv4() || listen.is_ipv6() } else { listen.ip().to_canonical() == ip }
+    if listen.ip().is_unspecified() {
+        ip.is_ipv4() || listen.is_ipv6()
+    } else {
+        listen.ip().to_canonical() == ip
+    }
 }
 
 #[cfg(test)]
@@ -203,7 +284,11 @@ mod tests {
             ("10.0.0.1", "10.0.0.1:1", true),
             ("10.0.0.1", "10.0.0.2:1", false),
         ] {
-            assert_eq!(reaches(ip.parse().unwrap(), listen.parse().unwrap()), expected, "{ip} {listen}");
+            assert_eq!(
+                reaches(ip.parse().unwrap(), listen.parse().unwrap()),
+                expected,
+                "{ip} {listen}"
+            );
         }
     }
 }

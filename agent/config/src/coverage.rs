@@ -20,18 +20,35 @@ use super::types::Identity;
 /// What clients will not like about an identity that is to stand for `hosts`.
 pub(super) fn warnings(identity: &Identity, hosts: &[HostPattern]) -> Vec<String> {
     let file = identity.cert_file.display();
-    let Some(first) = identity.chain.first() else { return Vec::new() };
-    let Ok((_, certificate)) = X509Certificate::from_der(first) else { return Vec::new() };
+    let Some(first) = identity.chain.first() else {
+        return Vec::new();
+    };
+    let Ok((_, certificate)) = X509Certificate::from_der(first) else {
+        return Vec::new();
+    };
     let mut warnings = Vec::new();
     if !certificate.validity().is_valid() {
-        let (from, to) = (certificate.validity().not_before, certificate.validity().not_after);
-        warnings.push(format!("hijack.cert: {file} is valid from {from} to {to}, which is not now"));
+        let (from, to) = (
+            certificate.validity().not_before,
+            certificate.validity().not_after,
+        );
+        warnings.push(format!(
+            "hijack.cert: {file} is valid from {from} to {to}, which is not now"
+        ));
     }
     for host in hosts {
         let name = &host.host.host;
         // A pattern stands for names with one label more.
-        let name = if host.below { format!("any.{name}") } else { name.clone() };
-        let believed = if certificate.is_ca() { signs(identity, first, name) } else { names(first, name) };
+        let name = if host.below {
+            format!("any.{name}")
+        } else {
+            name.clone()
+        };
+        let believed = if certificate.is_ca() {
+            signs(identity, first, name)
+        } else {
+            names(first, name)
+        };
         if believed.is_err() {
             warnings.push(format!(
                 "hijack.hosts: {host} is not among the names that {file} is good for; clients will refuse it"
@@ -43,16 +60,31 @@ pub(super) fn warnings(identity: &Identity, hosts: &[HostPattern]) -> Vec<String
 
 /// Whether a certificate is one for a name.
 fn names(certificate: &CertificateDer<'_>, name: String) -> Result<(), Box<dyn Error>> {
-    Ok(verify_server_name(&ParsedCertificate::try_from(certificate)?, &ServerName::try_from(name)?)?)
+    Ok(verify_server_name(
+        &ParsedCertificate::try_from(certificate)?,
+        &ServerName::try_from(name)?,
+    )?)
 }
 
 /// Whether clients that trust a CA believe what it signs for a name.
-fn signs(identity: &Identity, ca: &CertificateDer<'static>, name: String) -> Result<(), Box<dyn Error>> {
+fn signs(
+    identity: &Identity,
+    ca: &CertificateDer<'static>,
+    name: String,
+) -> Result<(), Box<dyn Error>> {
     let issuer = Issuer::from_ca_cert_der(ca, KeyPair::try_from(identity.key.expose())?)?;
     let leaf = CertificateParams::new([name.clone()])?.signed_by(&KeyPair::generate()?, &issuer)?;
     let mut roots = RootCertStore::empty();
     roots.add(ca.clone())?;
-    let client = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider())).build()?;
-    client.verify_server_cert(leaf.der(), &[], &ServerName::try_from(name)?, &[], UnixTime::now())?;
+    let client =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()))
+            .build()?;
+    client.verify_server_cert(
+        leaf.der(),
+        &[],
+        &ServerName::try_from(name)?,
+        &[],
+        UnixTime::now(),
+    )?;
     Ok(())
 }

@@ -20,20 +20,46 @@ pub(super) struct Key {
 }
 
 const fn scalar(path: &'static str, default: &'static str, why: &'static str) -> Key {
-    Key { path, default, why, example: &[], scalar: true, plain: true }
+    Key {
+        path,
+        default,
+        why,
+        example: &[],
+        scalar: true,
+        plain: true,
+    }
 }
 
-const fn nested(path: &'static str, default: &'static str, why: &'static str, example: &'static [&'static str]) -> Key {
-    Key { path, default, why, example, scalar: false, plain: true }
+const fn nested(
+    path: &'static str,
+    default: &'static str,
+    why: &'static str,
+    example: &'static [&'static str],
+) -> Key {
+    Key {
+        path,
+        default,
+        why,
+        example,
+        scalar: false,
+        plain: true,
+    }
 }
 
 const fn unsaid(path: &'static str, default: &'static str, why: &'static str) -> Key {
-    Key { plain: false, ..scalar(path, default, why) }
+    Key {
+        plain: false,
+        ..scalar(path, default, why)
+    }
 }
 
 /// All keys, in the order in which they are printed; those of a section follow each other.
 pub(super) const KEYS: &[Key] = &[
-    scalar("node.name", "null", "What people know this agent by. null: the name of the host, which is unique already."),
+    scalar(
+        "node.name",
+        "null",
+        "What people know this agent by. null: the name of the host, which is unique already.",
+    ),
     nested(
         "node.host_names",
         "[]",
@@ -205,8 +231,16 @@ pub(super) const KEYS: &[Key] = &[
         "Bytes per second from peers and registries together, as in 100M (1024 is the base, as in Dragonfly v1; no bits). At \
          least 256K. 0 is no limit: a pull is what the node waits for. SIGHUP puts a change into force.",
     ),
-    scalar("limits.upload", "0", "Bytes per second to peers. 0 is no limit: uploads are bounded in number already."),
-    scalar("limits.per_task", "0", "Bytes per second of one blob. 0 is no limit."),
+    scalar(
+        "limits.upload",
+        "0",
+        "Bytes per second to peers. 0 is no limit: uploads are bounded in number already.",
+    ),
+    scalar(
+        "limits.per_task",
+        "0",
+        "Bytes per second of one blob. 0 is no limit.",
+    ),
     unsaid(
         "registry_mirror.remote",
         "https://index.docker.io",
@@ -354,7 +388,9 @@ pub(super) const KEYS: &[Key] = &[
 
 /// The default of a key; empty for one that is not in the table.
 pub(super) fn of(path: &str) -> &'static str {
-    KEYS.iter().find(|key| key.path == path).map_or("", |key| key.default)
+    KEYS.iter()
+        .find(|key| key.path == path)
+        .map_or("", |key| key.default)
 }
 
 /// The environment variable that overrides a key.
@@ -372,7 +408,10 @@ pub(super) fn split(path: &str) -> (Option<&str>, &str) {
 
 /// Sections and keys at the top, in their order.
 pub(super) fn top() -> Vec<&'static str> {
-    let mut top: Vec<_> = KEYS.iter().map(|key| split(key.path).0.unwrap_or(key.path)).collect();
+    let mut top: Vec<_> = KEYS
+        .iter()
+        .map(|key| split(key.path).0.unwrap_or(key.path))
+        .collect();
     top.dedup();
     top
 }
@@ -393,7 +432,15 @@ pub fn yaml() -> String {
          1024. Durations: ms, s, m, h, d, w, as in 1h30m or 5 minutes.",
     );
     let mut current = None;
-    for Key { path, default, why, example, plain, .. } in KEYS {
+    for Key {
+        path,
+        default,
+        why,
+        example,
+        plain,
+        ..
+    } in KEYS
+    {
         let (section, key) = split(path);
         let indent = if section.is_some() { "  " } else { "" };
         if section != current || section.is_none() {

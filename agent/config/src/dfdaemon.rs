@@ -29,7 +29,8 @@ const HEAD: &str = "# Imported from a dfdaemon.yml of Dragonfly v1. `darter conf
                     # discovery: [{static: {addresses: [\"10.77.0.1:8002\"]}}]\n";
 
 /// Why an import without them is a proxy only. v1 had no counterpart: whoever reached a supernode was let in.
-const NO_PEERS: &str = "v1 has no counterpart of secret_file and discovery: add both, or this agent has no peers";
+const NO_PEERS: &str =
+    "v1 has no counterpart of secret_file and discovery: add both, or this agent has no peers";
 
 /// What came out of a `dfdaemon.yml`.
 #[derive(Clone, Debug)]
@@ -64,7 +65,13 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<Imported, Problem
         out: Json::Null,
     };
     import.file(&root);
-    let Import { reader, mut notes, sources, out, .. } = import;
+    let Import {
+        reader,
+        mut notes,
+        sources,
+        out,
+        ..
+    } = import;
     if !reader.problems.is_empty() {
         return Err(Problems::new(file, reader.problems));
     }
@@ -76,15 +83,28 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<Imported, Problem
         Ok((config, unseen)) => {
             notes.push(Problem::new(Place::Whole, "", NO_PEERS));
             if !unseen.is_empty() {
-                notes.push(Problem::new(Place::Whole, "", format!("not looked at: {}", unseen.join(", "))));
+                notes.push(Problem::new(
+                    Place::Whole,
+                    "",
+                    format!("not looked at: {}", unseen.join(", ")),
+                ));
             }
             // That there is no secret has just been said.
-            let warnings = config.warnings.into_iter().filter(|warning| !warning.starts_with("secret_file"));
+            let warnings = config
+                .warnings
+                .into_iter()
+                .filter(|warning| !warning.starts_with("secret_file"));
             notes.extend(warnings.map(|warning| Problem::new(Place::Whole, "", warning)));
-            Ok(Imported { yaml, notes: Problems::new(file, notes) })
+            Ok(Imported {
+                yaml,
+                notes: Problems::new(file, notes),
+            })
         }
         Err(problems) => {
-            let there = problems.list().iter().map(|problem| traced(problem, &sources));
+            let there = problems
+                .list()
+                .iter()
+                .map(|problem| traced(problem, &sources));
             Err(Problems::new(file, there.collect()))
         }
     }
@@ -93,7 +113,10 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<Imported, Problem
 /// The result as a file, in the order of `darter config default`.
 fn yaml(out: &Json) -> Result<String, serde_saphyr::ser::Error> {
     let mut yaml = HEAD.to_owned();
-    for key in defaults::top().into_iter().filter(|key| !out[key].is_null()) {
+    for key in defaults::top()
+        .into_iter()
+        .filter(|key| !out[key].is_null())
+    {
         yaml += &serde_saphyr::to_string(&json!({ key: out[key] }))?;
     }
     Ok(yaml)
@@ -104,10 +127,14 @@ type Sources = BTreeMap<String, (String, Place)>;
 
 /// A problem of the result as one of the file that it came from.
 fn traced(problem: &Problem, sources: &Sources) -> Problem {
-    let nearest =
-        sources.iter().filter(|(key, _)| problem.key.starts_with(key.as_str())).max_by_key(|(key, _)| key.len());
+    let nearest = sources
+        .iter()
+        .filter(|(key, _)| problem.key.starts_with(key.as_str()))
+        .max_by_key(|(key, _)| key.len());
     match nearest {
-        Some((_, (key, place))) => Problem::new(place.clone(), key.as_str(), problem.message.as_str()),
+        Some((_, (key, place))) => {
+            Problem::new(place.clone(), key.as_str(), problem.message.as_str())
+        }
         None => Problem::new(Place::Whole, problem.key.as_str(), problem.message.as_str()),
     }
 }
@@ -124,7 +151,9 @@ struct Import<'a> {
 
 impl Import<'_> {
     fn file(&mut self, root: &Node) {
-        let Some(map) = self.reader.any_map(root, "") else { return };
+        let Some(map) = self.reader.any_map(root, "") else {
+            return;
+        };
         if let Some(problem) = keys::foreign(map) {
             self.reader.problems.push(problem);
             return;
@@ -134,9 +163,12 @@ impl Import<'_> {
         self.copy(map, "", "ratelimit", "limits.download");
         self.copy(map, "", "ratelimit", "limits.upload");
         let mut rules = Vec::new();
-        for Entry { key, place, node } in map.entries().iter().filter(|entry| !is_empty(&entry.node)) {
+        for Entry { key, place, node } in
+            map.entries().iter().filter(|entry| !is_empty(&entry.node))
+        {
             match key.as_str() {
-                "port" | "hostIp" | "peerPort" | "localIP" | "certpem" | "keypem" | "ratelimit" => {}
+                "port" | "hostIp" | "peerPort" | "localIP" | "certpem" | "keypem" | "ratelimit" => {
+                }
                 "urlfilter" => self.filter = self.reader.scalar(node, key, text),
                 "proxies" => rules = self.proxies(node),
                 "hijack_https" => self.hijack(node),
@@ -182,7 +214,10 @@ impl Import<'_> {
         }
         self.copy(map, "", "certpem", "proxy.tls.cert");
         self.copy(map, "", "keypem", "proxy.tls.key");
-        if let Some(port) = self.field(map, "", "peerPort", "peer.listen", number).filter(|port| *port > 0) {
+        if let Some(port) = self
+            .field(map, "", "peerPort", "peer.listen", number)
+            .filter(|port| *port > 0)
+        {
             self.out["peer"]["listen"] = format!("0.0.0.0:{port}").into();
         }
         self.copy(map, "", "localIP", "node.advertise");
@@ -192,11 +227,17 @@ impl Import<'_> {
         let mut rules = Vec::new();
         for (at, item) in self.reader.list(node, "proxies").iter().enumerate() {
             let (path, ours) = (format!("proxies[{at}]"), format!("rules[{at}]"));
-            let Some(map) = self.reader.any_map(item, &path) else { continue };
+            let Some(map) = self.reader.any_map(item, &path) else {
+                continue;
+            };
             self.unknown(map, &path, &["regx", "direct", "use_https", "redirect"]);
             self.source(&ours, &path, item);
             if map.get("regx").is_none() {
-                self.reader.problem_at(&item.place, join(&path, "regx"), "missing: the expression of the rule");
+                self.reader.problem_at(
+                    &item.place,
+                    join(&path, "regx"),
+                    "missing: the expression of the rule",
+                );
             }
             let regex = self.field(map, &path, "regx", &join(&ours, "regex"), text);
             let mut rule = json!({"regex": regex.unwrap_or_default()});
@@ -215,26 +256,37 @@ impl Import<'_> {
 
     fn hijack(&mut self, node: &Node) {
         const PATH: &str = "hijack_https";
-        let Some(map) = self.reader.any_map(node, PATH) else { return };
+        let Some(map) = self.reader.any_map(node, PATH) else {
+            return;
+        };
         self.unknown(map, PATH, &["cert", "key", "hosts"]);
         self.source("hijack", PATH, node);
         self.copy(map, PATH, "cert", "hijack.cert");
         self.copy(map, PATH, "key", "hijack.key");
         let mut patterns = Vec::new();
-        let hosts = map.at("hosts").map_or(&[][..], |node| self.reader.list(node, "hijack_https.hosts"));
+        let hosts = map
+            .at("hosts")
+            .map_or(&[][..], |node| self.reader.list(node, "hijack_https.hosts"));
         for (at, item) in hosts.iter().enumerate() {
             let path = format!("hijack_https.hosts[{at}]");
-            let Some(map) = self.reader.any_map(item, &path) else { continue };
+            let Some(map) = self.reader.any_map(item, &path) else {
+                continue;
+            };
             self.unknown(map, &path, &["regx", "insecure", "certs"]);
-            let Some((node, regex)) = map.at("regx").zip(self.field(map, &path, "regx", "", text)) else { continue };
+            let Some((node, regex)) = map.at("regx").zip(self.field(map, &path, "regx", "", text))
+            else {
+                continue;
+            };
             let Some(pattern) = host_of(&regex) else {
-                let message =
-                    format!("left out: '{regex}' does not stand for one host or *.suffix; name hosts in hijack.hosts");
+                let message = format!(
+                    "left out: '{regex}' does not stand for one host or *.suffix; name hosts in hijack.hosts"
+                );
                 self.note(&node.place, &join(&path, "regx"), message);
                 continue;
             };
-            let message =
-                format!("became {pattern}: hosts are compared as a whole here, not searched for an expression");
+            let message = format!(
+                "became {pattern}: hosts are compared as a whole here, not searched for an expression"
+            );
             self.note(&node.place, &join(&path, "regx"), message);
             patterns.push(pattern.to_string());
             self.trust(map, &path, &pattern);
@@ -244,11 +296,17 @@ impl Import<'_> {
 
     fn mirror(&mut self, node: &Node) {
         const PATH: &str = "registry_mirror";
-        let Some(map) = self.reader.any_map(node, PATH) else { return };
+        let Some(map) = self.reader.any_map(node, PATH) else {
+            return;
+        };
         self.unknown(map, PATH, &["remote", "insecure", "certs", "direct"]);
         let remote = self.field(map, PATH, "remote", "registry_mirror.remote", text);
-        if remote.as_ref().is_some_and(|remote| is_default_mirror(remote)) {
-            let message = "left out: docker is served so without it, and given it would hold for all clients";
+        if remote
+            .as_ref()
+            .is_some_and(|remote| is_default_mirror(remote))
+        {
+            let message =
+                "left out: docker is served so without it, and given it would hold for all clients";
             self.note_of(map, PATH, "remote", message);
         } else if let Some(remote) = &remote {
             self.out[PATH]["remote"] = remote.as_str().into();
@@ -270,14 +328,19 @@ impl Import<'_> {
         if self.field(map, path, "insecure", "", scalar::boolean) == Some(true) {
             self.note_of(map, path, "insecure", keys::INSECURE);
         }
-        let Some(node) = map.at("certs").filter(|node| !is_empty(node)) else { return };
+        let Some(node) = map.at("certs").filter(|node| !is_empty(node)) else {
+            return;
+        };
         let certs = join(path, "certs");
         let files = self.reader.list(node, &certs).iter();
-        let files: Vec<String> = files.filter_map(|file| self.reader.scalar(file, &certs, text)).collect();
+        let files: Vec<String> = files
+            .filter_map(|file| self.reader.scalar(file, &certs, text))
+            .collect();
         match files.as_slice() {
             [] => {}
             _ if pattern.below => {
-                let message = format!("left out: name the hosts of {pattern} in registries, with ca_file");
+                let message =
+                    format!("left out: name the hosts of {pattern} in registries, with ca_file");
                 self.note_of(map, path, "certs", message);
             }
             [file] => {
@@ -319,21 +382,30 @@ impl Import<'_> {
     /// Sets a key of the result, as in `proxy.listen`, to what `key` of the file says.
     fn set(&mut self, ours: &str, key: &str, node: &Node, value: impl Into<Json>) {
         self.source(ours, key, node);
-        *ours.split('.').fold(&mut self.out, |out, key| &mut out[key]) = value.into();
+        *ours
+            .split('.')
+            .fold(&mut self.out, |out, key| &mut out[key]) = value.into();
     }
 
     fn unknown(&mut self, map: &Node, path: &str, known: &[&str]) {
-        for entry in map.entries().iter().filter(|entry| !known.contains(&entry.key.as_str())) {
+        for entry in map
+            .entries()
+            .iter()
+            .filter(|entry| !known.contains(&entry.key.as_str()))
+        {
             self.note(&entry.place, &join(path, &entry.key), keys::UNKNOWN);
         }
     }
 
     fn source(&mut self, ours: &str, key: &str, node: &Node) {
-        self.sources.insert(ours.to_owned(), (key.to_owned(), node.place.clone()));
+        self.sources
+            .insert(ours.to_owned(), (key.to_owned(), node.place.clone()));
     }
 
     fn note_of(&mut self, map: &Node, path: &str, key: &str, message: impl Into<String>) {
-        let place = map.get(key).map_or(Place::Whole, |entry| entry.place.clone());
+        let place = map
+            .get(key)
+            .map_or(Place::Whole, |entry| entry.place.clone());
         self.note(&place, &join(path, key), message);
     }
 
@@ -364,13 +436,21 @@ fn is_empty(node: &Node) -> bool {
 fn host_of(regex: &str) -> Option<HostPattern> {
     let name = regex.strip_prefix('^').unwrap_or(regex);
     let name = name.strip_suffix('$').unwrap_or(name);
-    let name =
-        ["(:443)?", "(:\\d+)?", "(:[0-9]+)?", ":.*"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
-    let name = name.replace("\\.", ".").replace("[.]", ".").replace("\\-", "-");
+    let name = ["(:443)?", "(:\\d+)?", "(:[0-9]+)?", ":.*"]
+        .iter()
+        .find_map(|end| name.strip_suffix(end))
+        .unwrap_or(name);
+    let name = name
+        .replace("\\.", ".")
+        .replace("[.]", ".")
+        .replace("\\-", "-");
     let starts = [".*.", ".+.", "(.*).", "(.+)."];
     match starts.iter().find_map(|start| name.strip_prefix(start)) {
         Some(suffix) => format!("*.{suffix}").parse().ok(),
-        None => name.parse().ok().filter(|pattern: &HostPattern| !pattern.below),
+        None => name
+            .parse()
+            .ok()
+            .filter(|pattern: &HostPattern| !pattern.below),
     }
 }
 
@@ -383,5 +463,11 @@ fn number(text: &str) -> scalar::Parsed<u16> {
 }
 
 fn port(text: &str) -> scalar::Parsed<u16> {
-    number(text).and_then(|port| if port == 0 { Err("0 is not a port".to_owned()) } else { Ok(port) })
+    number(text).and_then(|port| {
+        if port == 0 {
+            Err("0 is not a port".to_owned())
+        } else {
+            Ok(port)
+        }
+    })
 }

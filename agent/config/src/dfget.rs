@@ -16,7 +16,15 @@ const YAML: &str = "/etc/dragonfly/dfget.yml";
 const INI: &str = "/etc/dragonfly.conf";
 
 /// Keys that there are; those without a counterpart speak of supernodes and of v1's own log.
-const KEYS: [&str; 7] = ["nodes", "localLimit", "minRate", "totalLimit", "clientQueueSize", "workHome", "logConfig"];
+const KEYS: [&str; 7] = [
+    "nodes",
+    "localLimit",
+    "minRate",
+    "totalLimit",
+    "clientQueueSize",
+    "workHome",
+    "logConfig",
+];
 
 /// What the file says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,8 +47,16 @@ impl File {
 
     fn read(yaml: &Path, ini: &Path) -> (Self, Vec<String>) {
         if !yaml.exists() {
-            let unused = || format!("{} is not needed: it names supernodes, and there are none", ini.display());
-            return (Self::default(), ini.exists().then(unused).into_iter().collect());
+            let unused = || {
+                format!(
+                    "{} is not needed: it names supernodes, and there are none",
+                    ini.display()
+                )
+            };
+            return (
+                Self::default(),
+                ini.exists().then(unused).into_iter().collect(),
+            );
         }
         match text_of(yaml) {
             Ok(text) => Self::parse(&yaml.display().to_string(), &text),
@@ -63,14 +79,20 @@ impl File {
             said.work_home = reader.field(map, "", "workHome", scalar::file);
         }
         let problems = reader.problems;
-        let notes = if problems.is_empty() { Vec::new() } else { vec![Problems::new(file, problems).to_string()] };
+        let notes = if problems.is_empty() {
+            Vec::new()
+        } else {
+            vec![Problems::new(file, problems).to_string()]
+        };
         (said, notes)
     }
 }
 
 /// A rate. With v1 zero was the same as nothing.
 fn rate(reader: &mut Reader<'_>, map: &Node, key: &str) -> Option<u64> {
-    reader.field(map, "", key, scalar::rate).filter(|rate| *rate > 0)
+    reader
+        .field(map, "", key, scalar::rate)
+        .filter(|rate| *rate > 0)
 }
 
 #[cfg(test)]
@@ -89,21 +111,30 @@ mod tests {
             work_home: Some("/srv/dragonfly".into()),
         };
         assert_eq!(File::parse("dfget.yml", text), (expected, Vec::new()));
-        assert_eq!(File::parse("dfget.yml", "totalLimit: 0"), (File::default(), Vec::new()));
+        assert_eq!(
+            File::parse("dfget.yml", "totalLimit: 0"),
+            (File::default(), Vec::new())
+        );
     }
 
     #[test]
     fn what_is_wrong_is_said_and_the_rest_counts() {
         let (file, notes) = File::parse("dfget.yml", "localLimit: fast\nminRate: 1K\nspeed: 1\n");
         assert_eq!((file.local_limit, file.min_rate), (None, Some(1024)));
-        assert!(notes[0].contains("dfget.yml:1:13") && notes[0].contains("speed"), "{notes:?}");
+        assert!(
+            notes[0].contains("dfget.yml:1:13") && notes[0].contains("speed"),
+            "{notes:?}"
+        );
         assert!(!File::parse("dfget.yml", "a: [").1.is_empty());
     }
 
     #[test]
     fn the_first_file_that_is_there_counts() {
         let folder = tempfile::tempdir().unwrap();
-        let (yaml, ini) = (folder.path().join("dfget.yml"), folder.path().join("dragonfly.conf"));
+        let (yaml, ini) = (
+            folder.path().join("dfget.yml"),
+            folder.path().join("dragonfly.conf"),
+        );
         assert_eq!(File::read(&yaml, &ini), (File::default(), Vec::new()));
         std::fs::write(&ini, "[node]\naddress=127.0.0.1,10.10.10.1\n").unwrap();
         assert!(File::read(&yaml, &ini).1[0].contains("supernodes"));

@@ -45,7 +45,10 @@ pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>
             return Err(problems);
         }
     };
-    for (line, text) in (1..).zip(text.lines()).filter(|(_, text)| !text.trim().is_empty()) {
+    for (line, text) in (1..)
+        .zip(text.lines())
+        .filter(|(_, text)| !text.trim().is_empty())
+    {
         match STANDARD.decode(text.trim()) {
             Ok(secret) if secret.len() < SECRET_BYTES_MIN => problems.push(format!(
                 "line {line} of {} holds {} bytes, a secret has at least {SECRET_BYTES_MIN} (darter secret makes one)",
@@ -57,9 +60,16 @@ pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>
         }
     }
     if secrets.is_empty() && problems.is_empty() {
-        problems.push(format!("{} is empty: it holds no secret (darter secret makes one)", path.display()));
+        problems.push(format!(
+            "{} is empty: it holds no secret (darter secret makes one)",
+            path.display()
+        ));
     }
-    if problems.is_empty() { Ok(secrets) } else { Err(problems) }
+    if problems.is_empty() {
+        Ok(secrets)
+    } else {
+        Err(problems)
+    }
 }
 
 /// The one word of a file, which clients show.
@@ -70,7 +80,9 @@ pub(super) fn token(path: &Path) -> Result<Redacted<String>, String> {
     }
     let text = text::decode(&bytes).map_err(|why| format!("{}: {why}", path.display()))?;
     let token = text.trim();
-    if token.len() < TOKEN_BYTES_MIN || token.contains(|c: char| c.is_whitespace() || c.is_control()) {
+    if token.len() < TOKEN_BYTES_MIN
+        || token.contains(|c: char| c.is_whitespace() || c.is_control())
+    {
         let say = "does not hold one word of 16 characters or more (darter secret makes one)";
         return Err(format!("{} {say}", path.display()));
     }
@@ -85,7 +97,9 @@ pub(super) fn check_credentials(path: &Path, via: &http::Uri) -> Result<(), Stri
     }
     let text = str::from_utf8(&bytes).map_err(|_| "the file is not UTF-8");
     let credentials = text.and_then(|text| darter_upstream::basic_credentials(text, via));
-    credentials.map(drop).map_err(|why| format!("{}: {why}", path.display()))
+    credentials
+        .map(drop)
+        .map_err(|why| format!("{}: {why}", path.display()))
 }
 
 /// The certificates of a PEM file, at least one, each of which can be a trust anchor.
@@ -93,40 +107,65 @@ pub fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> 
     let certificates = certificates(path)?;
     for (at, certificate) in (1..).zip(&certificates) {
         let usable = rustls::RootCertStore::empty().add(certificate.clone());
-        usable.map_err(|error| format!("certificate {at} of {} cannot be used: {error}", path.display()))?;
+        usable.map_err(|error| {
+            format!(
+                "certificate {at} of {} cannot be used: {error}",
+                path.display()
+            )
+        })?;
     }
     Ok(certificates)
 }
 
 /// A certificate chain and the key that fits it; or what is wrong, each with the key of the configuration that is to blame.
-pub(super) fn identity(cert_file: &Path, key_file: &Path) -> Result<Identity, Vec<(&'static str, String)>> {
+pub(super) fn identity(
+    cert_file: &Path,
+    key_file: &Path,
+) -> Result<Identity, Vec<(&'static str, String)>> {
     let (chain, key) = match (certificates(cert_file), private_key(key_file)) {
         (Ok(chain), Ok(key)) => (chain, key),
         (chain, key) => {
             let cert = chain.err().map(|message| ("cert", message));
-            return Err(cert.into_iter().chain(key.err().map(|message| ("key", message))).collect());
+            return Err(cert
+                .into_iter()
+                .chain(key.err().map(|message| ("key", message)))
+                .collect());
         }
     };
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     CertifiedKey::from_der(chain.clone(), key.clone_key(), &provider).map_err(|error| {
         let (cert, key) = (cert_file.display(), key_file.display());
         vec![match error {
-            rustls::Error::InconsistentKeys(_) => ("key", format!("{key} does not fit the certificate in {cert}")),
-            rustls::Error::InvalidCertificate(why) => {
-                ("cert", format!("the first certificate of {cert} cannot be used: {why:?}"))
-            }
+            rustls::Error::InconsistentKeys(_) => (
+                "key",
+                format!("{key} does not fit the certificate in {cert}"),
+            ),
+            rustls::Error::InvalidCertificate(why) => (
+                "cert",
+                format!("the first certificate of {cert} cannot be used: {why:?}"),
+            ),
             error => ("key", format!("the key in {key} cannot be used: {error}")),
         }]
     })?;
     let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
-    Ok(Identity { cert_file, key_file, chain, key: Redacted::new(key) })
+    Ok(Identity {
+        cert_file,
+        key_file,
+        chain,
+        key: Redacted::new(key),
+    })
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let (bytes, _) = read(path, PEM_FILE_BYTES_MAX)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text::decode_lossy(&bytes).as_bytes()).collect();
+    let found: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(text::decode_lossy(&bytes).as_bytes()).collect();
     let found = found.map_err(|error| format!("{} is not PEM: {error}", path.display()))?;
-    if found.is_empty() { Err(no_pem(path, "certificate", &bytes)) } else { Ok(found) }
+    if found.is_empty() {
+        Err(no_pem(path, "certificate", &bytes))
+    } else {
+        Ok(found)
+    }
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
@@ -177,7 +216,9 @@ fn read(path: &Path, max: u64) -> Result<(Vec<u8>, u32), String> {
 /// Why a file cannot be read. Who may not read it is named, since a check is often run by somebody else than the agent.
 pub(super) fn unreadable(path: &Path, error: &io::Error) -> String {
     let who = match error.kind() {
-        io::ErrorKind::PermissionDenied => format!(" by user {}", rustix::process::geteuid().as_raw()),
+        io::ErrorKind::PermissionDenied => {
+            format!(" by user {}", rustix::process::geteuid().as_raw())
+        }
         _ => String::new(),
     };
     format!("{} cannot be read{who}: {error}", path.display())

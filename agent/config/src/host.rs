@@ -7,7 +7,10 @@ pub use darter_common::route::outward;
 /// The name of this host.
 #[must_use]
 pub fn name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Whether a socket can be bound to `ip`, which is whether it is one of this host's.

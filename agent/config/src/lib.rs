@@ -44,8 +44,8 @@ pub use names::Names;
 pub use problems::{Place, Problem, Problems};
 pub use repositories::{KEEP_MAX, Repositories, RepositoryPolicy};
 pub use types::{
-    Admin, Cache, Endpoints, Gossip, Hijack, Identity, Limits, MirrorListener, Node, Peer, Proxy, Redacted, Registry,
-    RegistryMirror, Rule, Transport, Verify, WhenRegistryDown,
+    Admin, Cache, Endpoints, Gossip, Hijack, Identity, Limits, MirrorListener, Node, Peer, Proxy,
+    Redacted, Registry, RegistryMirror, Rule, Transport, Verify, WhenRegistryDown,
 };
 
 use check::{Listeners, Protocol};
@@ -137,7 +137,10 @@ impl Config {
     /// # Errors
     /// Everything that is wrong, with line and column or the name of the variable. The operator must mend it; trying
     /// again does not help.
-    pub fn load(path: &Path, env: impl Iterator<Item = (String, String)>) -> Result<Self, Problems> {
+    pub fn load(
+        path: &Path,
+        env: impl Iterator<Item = (String, String)>,
+    ) -> Result<Self, Problems> {
         Self::parse(&path.display().to_string(), &text_of(path)?, env)
     }
 
@@ -145,7 +148,11 @@ impl Config {
     ///
     /// # Errors
     /// As [`Self::load`].
-    pub fn parse(file: &str, text: &str, env: impl Iterator<Item = (String, String)>) -> Result<Self, Problems> {
+    pub fn parse(
+        file: &str,
+        text: &str,
+        env: impl Iterator<Item = (String, String)>,
+    ) -> Result<Self, Problems> {
         read(file, text, env, false).map(|(config, _)| config)
     }
 
@@ -154,9 +161,15 @@ impl Config {
     ///
     /// # Errors
     /// As [`Self::load`].
-    pub fn check_offline(path: &Path, env: impl Iterator<Item = (String, String)>) -> Result<Offline, Problems> {
+    pub fn check_offline(
+        path: &Path,
+        env: impl Iterator<Item = (String, String)>,
+    ) -> Result<Offline, Problems> {
         let (config, unseen) = read(&path.display().to_string(), &text_of(path)?, env, true)?;
-        Ok(Offline { warnings: config.warnings, unseen })
+        Ok(Offline {
+            warnings: config.warnings,
+            unseen,
+        })
     }
 
     /// The cluster's key ring; `None` without secrets, and then there are no peers.
@@ -167,7 +180,11 @@ impl Config {
         if self.secrets.is_empty() {
             return Ok(None);
         }
-        let secrets: Vec<_> = self.secrets.iter().map(|secret| secret.expose().as_slice()).collect();
+        let secrets: Vec<_> = self
+            .secrets
+            .iter()
+            .map(|secret| secret.expose().as_slice())
+            .collect();
         ClusterKeys::new(&self.node.cluster, &secrets).map(Some)
     }
 
@@ -179,7 +196,11 @@ impl Config {
 
     /// Where a key was given.
     fn place(&self, key: &str) -> Place {
-        self.origin.root.at(key).map(|node| node.place.clone()).unwrap_or_default()
+        self.origin
+            .root
+            .at(key)
+            .map(|node| node.place.clone())
+            .unwrap_or_default()
     }
 
     /// A problem of a key that shows only in use, at the place where the key was given.
@@ -197,8 +218,15 @@ impl Config {
     /// Where clients are served.
     #[must_use]
     pub fn client_listeners(&self) -> Vec<SocketAddr> {
-        let mirrors = self.registry_mirror.listeners.iter().map(|mirror| mirror.listen);
-        std::iter::once(self.proxy.listen).chain(mirrors).chain(self.endpoints.listen).collect()
+        let mirrors = self
+            .registry_mirror
+            .listeners
+            .iter()
+            .map(|mirror| mirror.listen);
+        std::iter::once(self.proxy.listen)
+            .chain(mirrors)
+            .chain(self.endpoints.listen)
+            .collect()
     }
 
     /// Whether all sockets of this configuration could be opened now: all are opened, side by side, and closed again. Those
@@ -216,7 +244,12 @@ impl Config {
             peer: peers.then_some(self.peer.listen),
             gossip: peers.then_some(self.gossip.listen),
             admin: Some(self.admin.listen),
-            mirrors: self.registry_mirror.listeners.iter().map(|mirror| mirror.listen).collect(),
+            mirrors: self
+                .registry_mirror
+                .listeners
+                .iter()
+                .map(|mirror| mirror.listen)
+                .collect(),
             endpoints: self.endpoints.listen,
         };
         let (mut tcp, mut udp, mut problems) = (Vec::new(), Vec::new(), Vec::new());
@@ -234,14 +267,22 @@ impl Config {
                 problems.push(self.problem(key, format!("{listen} cannot be opened: {error}")));
             }
         }
-        if problems.is_empty() { Ok(()) } else { Err(self.problems(problems)) }
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(self.problems(problems))
+        }
     }
 }
 
 /// The text of a file that holds a configuration, ours or somebody else's.
 fn text_of(path: &Path) -> Result<String, Problems> {
-    files::text(path, FILE_BYTES_MAX)
-        .map_err(|message| Problems::new(path.display().to_string(), vec![Problem::new(Place::Whole, "", message)]))
+    files::text(path, FILE_BYTES_MAX).map_err(|message| {
+        Problems::new(
+            path.display().to_string(),
+            vec![Problem::new(Place::Whole, "", message)],
+        )
+    })
 }
 
 /// Reads a configuration; `offline` on another machine than its own, and then what it says of files is made up. Gives what was
@@ -258,12 +299,19 @@ fn read(
     env::overlay(&mut root, env, &mut problems);
     let mut reader = read::Reader::new(&root);
     (reader.problems, reader.offline) = (problems, offline);
-    let Some(mut config) = build::config(&mut reader) else { return Err(Problems::new(file, reader.problems)) };
+    let Some(mut config) = build::config(&mut reader) else {
+        return Err(Problems::new(file, reader.problems));
+    };
     let unseen = reader.unseen;
     if is_empty {
-        config.warnings.push("the file is empty: whatever the environment does not say has its default".to_owned());
+        config.warnings.push(
+            "the file is empty: whatever the environment does not say has its default".to_owned(),
+        );
     }
-    config.origin = Origin { file: file.to_owned(), root };
+    config.origin = Origin {
+        file: file.to_owned(),
+        root,
+    };
     Ok((config, unseen))
 }
 

@@ -7,7 +7,8 @@ use tracing_subscriber::EnvFilter;
 
 /// What is logged unless something else is wanted. The libraries' own chatter is only of use to their authors; of the API server's
 /// failures, each of which is an error to kube's client, discovery tells.
-const DEFAULT: &str = "info,quinn=warn,quinn_proto=warn,foca=warn,rustls=warn,hyper=warn,kube_client=off";
+const DEFAULT: &str =
+    "info,quinn=warn,quinn_proto=warn,foca=warn,rustls=warn,hyper=warn,kube_client=off";
 
 /// The name that stands for the whole program: modules are meant by how their names begin.
 const PROGRAM: &str = "darter";
@@ -48,7 +49,9 @@ pub enum FilterError {
         module: String,
     },
     /// Something that is neither a level nor a module with one.
-    #[error("{word:?} is neither a level, as in debug, nor a module with one, as in darter_agent::pull=debug")]
+    #[error(
+        "{word:?} is neither a level, as in debug, nor a module with one, as in darter_agent::pull=debug"
+    )]
     Unreadable {
         /// The text.
         word: String,
@@ -61,17 +64,27 @@ pub enum FilterError {
 /// # Errors
 /// If a word is no level where one belongs, or nothing that could be read.
 pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
-    let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
+    let words = text
+        .split(',')
+        .map(str::trim)
+        .filter(|word| !word.is_empty());
     let words = words.map(directive).collect::<Result<Vec<_>, _>>()?;
     let of_all = words.iter().any(|word| level(word).is_some());
-    let words: Vec<&str> =
-        if of_all { Vec::new() } else { vec![DEFAULT] }.into_iter().chain(words.iter().map(String::as_str)).collect();
-    EnvFilter::try_new(words.join(",")).map_err(|_| FilterError::Unreadable { word: text.to_owned() })
+    let words: Vec<&str> = if of_all { Vec::new() } else { vec![DEFAULT] }
+        .into_iter()
+        .chain(words.iter().map(String::as_str))
+        .collect();
+    EnvFilter::try_new(words.join(",")).map_err(|_| FilterError::Unreadable {
+        word: text.to_owned(),
+    })
 }
 
 /// The words of a filter that are taken for modules though they do not look like any of this program.
 pub fn modules(text: &str) -> impl Iterator<Item = &str> {
-    let words = text.split(',').map(str::trim).filter(|word| !word.is_empty() && !word.starts_with(PROGRAM));
+    let words = text
+        .split(',')
+        .map(str::trim)
+        .filter(|word| !word.is_empty() && !word.starts_with(PROGRAM));
     words.filter(|word| !word.contains(['=', '[']) && !word.contains("::") && level(word).is_none())
 }
 
@@ -83,9 +96,16 @@ fn directive(word: &str) -> Result<String, FilterError> {
     match word.split_once('=') {
         None => Ok(level(word).map_or_else(|| module(word), str::to_owned)),
         Some((name, said)) => {
-            let no_level = || FilterError::Level { word: said.to_owned(), module: name.to_owned() };
+            let no_level = || FilterError::Level {
+                word: said.to_owned(),
+                module: name.to_owned(),
+            };
             // Without a level all of it is meant.
-            let level = if said.trim().is_empty() { "trace" } else { level(said.trim()).ok_or_else(no_level)? };
+            let level = if said.trim().is_empty() {
+                "trace"
+            } else {
+                level(said.trim()).ok_or_else(no_level)?
+            };
             Ok(format!("{}={level}", module(name.trim())))
         }
     }
@@ -97,9 +117,13 @@ fn module(name: &str) -> String {
         Some("") => PROGRAM.to_owned(),
         Some(part) => {
             let rest = |of: &str| {
-                part.strip_prefix("::")?.strip_prefix(of).filter(|rest| rest.is_empty() || rest.starts_with("::"))
+                part.strip_prefix("::")?
+                    .strip_prefix(of)
+                    .filter(|rest| rest.is_empty() || rest.starts_with("::"))
             };
-            let found = PARTS.iter().find_map(|(part, module)| Some(format!("{module}{}", rest(part)?)));
+            let found = PARTS
+                .iter()
+                .find_map(|(part, module)| Some(format!("{module}{}", rest(part)?)));
             found.unwrap_or_else(|| name.to_owned())
         }
         None => name.to_owned(),
@@ -142,24 +166,40 @@ mod tests {
             ("Debug", "debug"),
             ("3", "info"),
             ("off", "off"),
-            ("info, darter_exchange::pull=DEBUG", "info,darter_exchange::pull=debug"),
+            (
+                "info, darter_exchange::pull=DEBUG",
+                "info,darter_exchange::pull=debug",
+            ),
             ("warning,quinn=off", "warn,quinn=off"),
             ("info,darter_transport", "info,darter_transport=trace"),
             ("info,[pull]=debug", "info,[pull]=debug"),
         ] {
-            assert_eq!(parts(&parse(text).unwrap().to_string()), parts(meant), "{text:?}");
+            assert_eq!(
+                parts(&parse(text).unwrap().to_string()),
+                parts(meant),
+                "{text:?}"
+            );
         }
     }
 
     #[test]
     fn who_wants_more_of_one_module_keeps_the_rest() {
-        for text in ["darter_exchange::pull=debug", "darter_exchange::pull=debug,"] {
+        for text in [
+            "darter_exchange::pull=debug",
+            "darter_exchange::pull=debug,",
+        ] {
             let meant = format!("{DEFAULT},darter_exchange::pull=debug");
             assert_eq!(parts(&parse(text).unwrap().to_string()), parts(&meant));
         }
         let meant = format!("{DEFAULT},darter_store=trace");
-        assert_eq!(parts(&parse("darter_store").unwrap().to_string()), parts(&meant));
-        assert_eq!(parts(&parse("off,foca=debug").unwrap().to_string()), ["foca=debug", "off"]);
+        assert_eq!(
+            parts(&parse("darter_store").unwrap().to_string()),
+            parts(&meant)
+        );
+        assert_eq!(
+            parts(&parse("off,foca=debug").unwrap().to_string()),
+            ["foca=debug", "off"]
+        );
     }
 
     #[test]
@@ -169,27 +209,50 @@ mod tests {
             ("info,darter_store", "info,darter_store=trace"),
             ("darter_store,info", "info,darter_store=trace"),
             ("info,darter_store=", "info,darter_store=trace"),
-            ("warn,darter_exchange::pull", "warn,darter_exchange::pull=trace"),
-            ("error,darter_store=warn,hyper=off", "error,darter_store=warn,hyper=off"),
+            (
+                "warn,darter_exchange::pull",
+                "warn,darter_exchange::pull=trace",
+            ),
+            (
+                "error,darter_store=warn,hyper=off",
+                "error,darter_store=warn,hyper=off",
+            ),
             ("INFO,darter_store=DEBUG", "info,darter_store=debug"),
             // EnvFilter's.
             ("2,darter_store=4", "warn,darter_store=debug"),
             ("info,[pull]", "info,[pull]=trace"),
             ("info,[pull]=debug", "info,[pull]=debug"),
-            ("info,darter_store[pull]=debug", "info,darter_store[pull]=debug"),
+            (
+                "info,darter_store[pull]=debug",
+                "info,darter_store[pull]=debug",
+            ),
             ("info,[{task}]=debug", "info,[{task}]=debug"),
-            ("info,darter_store[pull{task=7}]=debug", "info,darter_store[pull{task=7}]=debug"),
+            (
+                "info,darter_store[pull{task=7}]=debug",
+                "info,darter_store[pull{task=7}]=debug",
+            ),
             ("info,my-module", "info,my-module=trace"),
         ] {
             let theirs = EnvFilter::try_new(text).unwrap();
-            assert_eq!(theirs.to_string(), EnvFilter::try_new(meant).unwrap().to_string(), "{text}");
-            assert_eq!(parse(text).unwrap().to_string(), theirs.to_string(), "{text}");
+            assert_eq!(
+                theirs.to_string(),
+                EnvFilter::try_new(meant).unwrap().to_string(),
+                "{text}"
+            );
+            assert_eq!(
+                parse(text).unwrap().to_string(),
+                theirs.to_string(),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn a_slip_costs_no_line_and_is_told() {
-        assert_eq!(parts(&parse("verbose").unwrap().to_string()), parts(&format!("{DEFAULT},verbose=trace")));
+        assert_eq!(
+            parts(&parse("verbose").unwrap().to_string()),
+            parts(&format!("{DEFAULT},verbose=trace"))
+        );
         let told = |text| modules(text).collect::<Vec<_>>();
         assert_eq!(told("verbose, warn;info,debug"), ["verbose", "warn;info"]);
         assert!(told("warning,darter_store,some::module,foca=debug,[pull],").is_empty());
@@ -199,10 +262,16 @@ mod tests {
     fn what_is_no_level_is_refused_with_the_list_of_them() {
         for text in ["foca=loud", "info,foca=loud", "debug=1=2", "foca=7"] {
             let told = parse(text).unwrap_err().to_string();
-            assert!(told.contains("off, error, warn, info, debug and trace"), "{text}: {told}");
+            assert!(
+                told.contains("off, error, warn, info, debug and trace"),
+                "{text}: {told}"
+            );
         }
         for text in ["info,[", "%=debug"] {
-            assert!(matches!(parse(text), Err(FilterError::Unreadable { .. })), "{text}");
+            assert!(
+                matches!(parse(text), Err(FilterError::Unreadable { .. })),
+                "{text}"
+            );
         }
     }
 
@@ -211,17 +280,48 @@ mod tests {
         for (text, meant) in [
             ("info,darter_agent=debug", "info,darter=debug"),
             ("info,darter_agent", "info,darter=trace"),
-            ("info,darter_agent::pull=debug", "info,darter_exchange::pull=debug"),
-            ("info,darter_agent::pull::task=debug", "info,darter_exchange::pull::task=debug"),
-            ("info,darter_agent::net::dial=debug", "info,darter_upstream::dial=debug"),
-            ("info,darter_agent::source=debug", "info,darter_upstream=debug"),
-            ("info,darter_agent::source::registry::pool=debug", "info,darter_upstream::pool=debug"),
-            ("info,darter_agent::source::peer=debug", "info,darter_exchange::peer=debug"),
-            ("info,darter_agent::network=debug", "info,darter_agent::network=debug"),
-            ("info,darter_agent::app=debug", "info,darter_agent::app=debug"),
-            ("info,darter_agent::store[scrub]=debug", "info,darter_store[scrub]=debug"),
+            (
+                "info,darter_agent::pull=debug",
+                "info,darter_exchange::pull=debug",
+            ),
+            (
+                "info,darter_agent::pull::task=debug",
+                "info,darter_exchange::pull::task=debug",
+            ),
+            (
+                "info,darter_agent::net::dial=debug",
+                "info,darter_upstream::dial=debug",
+            ),
+            (
+                "info,darter_agent::source=debug",
+                "info,darter_upstream=debug",
+            ),
+            (
+                "info,darter_agent::source::registry::pool=debug",
+                "info,darter_upstream::pool=debug",
+            ),
+            (
+                "info,darter_agent::source::peer=debug",
+                "info,darter_exchange::peer=debug",
+            ),
+            (
+                "info,darter_agent::network=debug",
+                "info,darter_agent::network=debug",
+            ),
+            (
+                "info,darter_agent::app=debug",
+                "info,darter_agent::app=debug",
+            ),
+            (
+                "info,darter_agent::store[scrub]=debug",
+                "info,darter_store[scrub]=debug",
+            ),
         ] {
-            assert_eq!(parse(text).unwrap().to_string(), EnvFilter::try_new(meant).unwrap().to_string(), "{text}");
+            assert_eq!(
+                parse(text).unwrap().to_string(),
+                EnvFilter::try_new(meant).unwrap().to_string(),
+                "{text}"
+            );
         }
     }
 }

@@ -27,16 +27,27 @@ impl Names {
     /// `name` and the one that the machine itself has, and `further` ones.
     #[must_use]
     pub fn new(name: &str, further: &[HostPattern]) -> Self {
-        Self { own: vec![name.to_owned(), host::name()], further: further.to_vec() }
+        Self {
+            own: vec![name.to_owned(), host::name()],
+            further: further.to_vec(),
+        }
     }
 
     /// Whether a request names this machine: by an address, or by a name that no stranger can have given it. Without a Host it comes
     /// from no browser.
     #[must_use]
     pub fn are_in(&self, headers: &HeaderMap) -> bool {
-        let Some(host) = headers.get(HOST).filter(|host| !host.is_empty()) else { return true };
-        let Ok(authority) = Authority::try_from(host.as_bytes()) else { return false };
-        let host = authority.host().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
+        let Some(host) = headers.get(HOST).filter(|host| !host.is_empty()) else {
+            return true;
+        };
+        let Ok(authority) = Authority::try_from(host.as_bytes()) else {
+            return false;
+        };
+        let host = authority
+            .host()
+            .trim_matches(['[', ']'])
+            .trim_end_matches('.')
+            .to_ascii_lowercase();
         let port = authority.port_u16().unwrap_or(80);
         host.parse::<IpAddr>().is_ok()
             // All that ends so is loopback, whoever resolves it (RFC 6761, section 6.3).
@@ -50,8 +61,12 @@ impl Names {
 
 /// Whether a file like `/etc/hosts` has a name.
 fn is_listed(hosts: &str, name: &str) -> bool {
-    let lines = hosts.lines().map(|line| line.split('#').next().unwrap_or_default());
-    lines.flat_map(|line| line.split_whitespace().skip(1)).any(|listed| listed.eq_ignore_ascii_case(name))
+    let lines = hosts
+        .lines()
+        .map(|line| line.split('#').next().unwrap_or_default());
+    lines
+        .flat_map(|line| line.split_whitespace().skip(1))
+        .any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
 #[cfg(test)]
@@ -93,8 +108,7 @@ mod tests {
 
     #[test]
     fn names_in_the_file_of_hosts_are_the_administrators() {
-        let hosts =
-            "127.0.0.1 localhost\n127.0.1.1\tnode1.example.org  node1 # rebound.example\n#1.2.3.4 old.example\n";
+        let hosts = "127.0.0.1 localhost\n127.0.1.1\tnode1.example.org  node1 # rebound.example\n#1.2.3.4 old.example\n";
         for (name, listed) in [
             ("node1.example.org", true),
             ("NODE1", true),

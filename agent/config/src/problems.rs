@@ -34,7 +34,11 @@ impl Problem {
     /// A problem of `key`.
     #[must_use]
     pub fn new(place: Place, key: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { place, key: key.into(), message: message.into() }
+        Self {
+            place,
+            key: key.into(),
+            message: message.into(),
+        }
     }
 }
 
@@ -51,7 +55,10 @@ impl Problems {
     pub fn new(file: impl Into<String>, mut problems: Vec<Problem>) -> Self {
         problems.sort();
         problems.dedup();
-        Self { file: file.into(), problems }
+        Self {
+            file: file.into(),
+            problems,
+        }
     }
 
     /// All of them, at least one.
@@ -64,7 +71,15 @@ impl Problems {
 impl fmt::Display for Problems {
     /// One line each, as compilers write them: `FILE:LINE:COLUMN: KEY: MESSAGE`, without a newline after the last.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, Problem { place, key, message }) in self.problems.iter().enumerate() {
+        for (
+            at,
+            Problem {
+                place,
+                key,
+                message,
+            },
+        ) in self.problems.iter().enumerate()
+        {
             if at > 0 {
                 f.write_str("\n")?;
             }

@@ -32,9 +32,15 @@ const DURATION_UNITS: &[(&[&str], u64)] = &[
 /// # Errors
 /// If it is one, but more than 64 bits can hold.
 pub(crate) fn bytes(text: &str, base: Base) -> Result<Option<u64>, String> {
-    let found = Number::before(text.trim()).and_then(|(number, unit)| Some((number, factor(unit.trim_start(), base)?)));
-    let Some((number, factor)) = found else { return Ok(None) };
-    number.times(factor).map(Some).ok_or_else(|| format!("'{text}' is too large"))
+    let found = Number::before(text.trim())
+        .and_then(|(number, unit)| Some((number, factor(unit.trim_start(), base)?)));
+    let Some((number, factor)) = found else {
+        return Ok(None);
+    };
+    number
+        .times(factor)
+        .map(Some)
+        .ok_or_else(|| format!("'{text}' is too large"))
 }
 
 /// The bytes of a unit of sizes.
@@ -74,14 +80,23 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         let letters = after.bytes().take_while(u8::is_ascii_alphabetic).count();
         let (unit, after) = after.split_at(letters);
         let known = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(unit));
-        let factor = DURATION_UNITS.iter().find(|(names, _)| known(names)).map(|(_, factor)| *factor);
+        let factor = DURATION_UNITS
+            .iter()
+            .find(|(names, _)| known(names))
+            .map(|(_, factor)| *factor);
         // A capital M is a month with systemd.
         let factor = factor.filter(|_| unit != "M").ok_or_else(wrong)?;
         let part = number.times(factor);
-        total = part.and_then(|part| total.checked_add(part)).ok_or_else(|| format!("'{text}' is too long"))?;
+        total = part
+            .and_then(|part| total.checked_add(part))
+            .ok_or_else(|| format!("'{text}' is too long"))?;
         rest = after.trim_start();
     }
-    if text.trim().is_empty() { Err(wrong()) } else { Ok(Duration::from_millis(total)) }
+    if text.trim().is_empty() {
+        Err(wrong())
+    } else {
+        Ok(Duration::from_millis(total))
+    }
 }
 
 /// Whether a text is digits and nothing else.
@@ -98,7 +113,8 @@ struct Number<'a> {
 impl<'a> Number<'a> {
     /// The number that a text begins with, and what follows it.
     fn before(text: &'a str) -> Option<(Self, &'a str)> {
-        let digits = |text: &'a str| text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+        let digits =
+            |text: &'a str| text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
         let (whole, rest) = digits(text);
         let (fraction, rest) = match rest.strip_prefix('.').map(digits) {
             Some(("", _)) => return None,
@@ -111,7 +127,11 @@ impl<'a> Number<'a> {
     /// The product, rounded down; `None` if it is too large.
     fn times(&self, factor: u64) -> Option<u64> {
         let whole = self.whole.parse::<u64>().ok()?.checked_mul(factor)?;
-        let digits = self.fraction.bytes().rev().map(|digit| u128::from(digit - b'0'));
+        let digits = self
+            .fraction
+            .bytes()
+            .rev()
+            .map(|digit| u128::from(digit - b'0'));
         let part = digits.fold(0, |part, digit| (part + digit * u128::from(factor)) / 10);
         whole.checked_add(u64::try_from(part).ok()?)
     }
@@ -183,7 +203,9 @@ mod tests {
         ] {
             assert_eq!(both(text), [None, None], "{text}");
         }
-        assert!(bytes("99999999TiB", Base::Decimal).is_err_and(|message| message.contains("too large")));
+        assert!(
+            bytes("99999999TiB", Base::Decimal).is_err_and(|message| message.contains("too large"))
+        );
     }
 
     #[test]
@@ -207,7 +229,11 @@ mod tests {
             ("1.5h", 90 * MINUTE),
             ("1w", 7 * 24 * 60 * MINUTE),
         ] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(expected)), "{text}");
+            assert_eq!(
+                duration(text),
+                Ok(Duration::from_millis(expected)),
+                "{text}"
+            );
         }
         for (text, why) in [
             ("", "is not a duration"),
@@ -221,7 +247,10 @@ mod tests {
             ("300", "has no unit: 300s, 300m or 300h"),
             ("99999999999999d", "is too long"),
         ] {
-            assert!(duration(text).is_err_and(|message| message.contains(why)), "{text}");
+            assert!(
+                duration(text).is_err_and(|message| message.contains(why)),
+                "{text}"
+            );
         }
     }
 }

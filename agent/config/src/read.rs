@@ -26,7 +26,12 @@ pub(super) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(root: &'a Node) -> Self {
-        Self { root, problems: Vec::new(), offline: false, unseen: Vec::new() }
+        Self {
+            root,
+            problems: Vec::new(),
+            offline: false,
+            unseen: Vec::new(),
+        }
     }
 
     /// Checks the sections and their keys against [`KEYS`].
@@ -34,7 +39,9 @@ impl<'a> Reader<'a> {
         let top = defaults::top();
         self.map(self.root, "", &top);
         for section in top {
-            let names = KEYS.iter().filter_map(|key| key.path.strip_prefix(section)?.strip_prefix('.'));
+            let names = KEYS
+                .iter()
+                .filter_map(|key| key.path.strip_prefix(section)?.strip_prefix('.'));
             let names: Vec<_> = names.collect();
             if let Some(node) = self.node(section).filter(|_| !names.is_empty()) {
                 self.map(node, section, &names);
@@ -65,13 +72,21 @@ impl<'a> Reader<'a> {
 
     /// Reports a problem of a key of the table.
     pub(super) fn problem(&mut self, path: &str, message: impl Into<String>) {
-        let place = self.node(path).map_or(Place::Whole, |node| node.place.clone());
+        let place = self
+            .node(path)
+            .map_or(Place::Whole, |node| node.place.clone());
         self.problem_at(&place, path, message);
     }
 
     /// Reports a problem of some value.
-    pub(super) fn problem_at(&mut self, place: &Place, path: impl Into<String>, message: impl Into<String>) {
-        self.problems.push(Problem::new(place.clone(), path, message));
+    pub(super) fn problem_at(
+        &mut self,
+        place: &Place,
+        path: impl Into<String>,
+        message: impl Into<String>,
+    ) {
+        self.problems
+            .push(Problem::new(place.clone(), path, message));
     }
 
     /// A value of the table, or its default.
@@ -84,21 +99,37 @@ impl<'a> Reader<'a> {
     }
 
     /// A value of the table that may be null, or its default.
-    pub(super) fn nullable<T>(&mut self, path: &str, parse: impl Fn(&str) -> Parsed<T>) -> Option<T> {
+    pub(super) fn nullable<T>(
+        &mut self,
+        path: &str,
+        parse: impl Fn(&str) -> Parsed<T>,
+    ) -> Option<T> {
         match self.node(path) {
-            Some(Node { value: Value::Null, .. }) => None,
+            Some(Node {
+                value: Value::Null, ..
+            }) => None,
             None if defaults::of(path) == "null" => None,
             _ => self.value(path, parse),
         }
     }
 
     /// A single value. Blanks around it are nobody's intention: quotes, block texts and environment files leave them.
-    pub(super) fn scalar<T>(&mut self, node: &Node, path: &str, parse: impl Fn(&str) -> Parsed<T>) -> Option<T> {
+    pub(super) fn scalar<T>(
+        &mut self,
+        node: &Node,
+        path: &str,
+        parse: impl Fn(&str) -> Parsed<T>,
+    ) -> Option<T> {
         let parsed = match &node.value {
             Value::Scalar(text) => parse(text.trim()),
-            other => Err(format!("a single value is wanted here, not {}", other.kind())),
+            other => Err(format!(
+                "a single value is wanted here, not {}",
+                other.kind()
+            )),
         };
-        parsed.map_err(|message| self.problem_at(&node.place, path, message)).ok()
+        parsed
+            .map_err(|message| self.problem_at(&node.place, path, message))
+            .ok()
     }
 
     /// A value of a mapping that is not in the table.
@@ -130,7 +161,13 @@ impl<'a> Reader<'a> {
     }
 
     /// Reports a problem of a value of a mapping.
-    pub(super) fn problem_in(&mut self, map: &Node, path: &str, key: &str, message: impl Into<String>) {
+    pub(super) fn problem_in(
+        &mut self,
+        map: &Node,
+        path: &str,
+        key: &str,
+        message: impl Into<String>,
+    ) {
         self.problem_at(&map.at(key).unwrap_or(map).place, join(path, key), message);
     }
 
@@ -141,7 +178,11 @@ impl<'a> Reader<'a> {
             Value::List(items) => return items,
             other => {
                 let form = form(path);
-                self.problem_at(&node.place, path, format!("a list is wanted here, not {}{form}", other.kind()));
+                self.problem_at(
+                    &node.place,
+                    path,
+                    format!("a list is wanted here, not {}{form}", other.kind()),
+                );
             }
         }
         &[]
@@ -155,16 +196,32 @@ impl<'a> Reader<'a> {
         read: impl Fn(&mut Self, &Node, &str) -> Option<T>,
     ) -> Vec<T> {
         let items = node.map_or(&[][..], |node| self.list(node, path));
-        items.iter().enumerate().filter_map(|(at, item)| read(self, item, &format!("{path}[{at}]"))).collect()
+        items
+            .iter()
+            .enumerate()
+            .filter_map(|(at, item)| read(self, item, &format!("{path}[{at}]")))
+            .collect()
     }
 
     /// The same for a list of single values.
-    pub(super) fn scalars<T>(&mut self, node: Option<&Node>, path: &str, parse: impl Fn(&str) -> Parsed<T>) -> Vec<T> {
-        self.each(node, path, |reader, item, path| reader.scalar(item, path, &parse))
+    pub(super) fn scalars<T>(
+        &mut self,
+        node: Option<&Node>,
+        path: &str,
+        parse: impl Fn(&str) -> Parsed<T>,
+    ) -> Vec<T> {
+        self.each(node, path, |reader, item, path| {
+            reader.scalar(item, path, &parse)
+        })
     }
 
     /// A mapping whose keys are all in `known`, each given once; nothing is an empty one.
-    pub(super) fn map<'n>(&mut self, node: &'n Node, path: &str, known: &[&str]) -> Option<&'n Node> {
+    pub(super) fn map<'n>(
+        &mut self,
+        node: &'n Node,
+        path: &str,
+        known: &[&str],
+    ) -> Option<&'n Node> {
         let map = self.any_map(node, path)?;
         let mut seen = BTreeSet::new();
         for entry in map.entries() {
@@ -174,7 +231,11 @@ impl<'a> Reader<'a> {
                     Some(name) => format!(", did you mean {name}?"),
                     None => format!("; there are {}", known.join(", ")),
                 };
-                self.problem_at(&entry.place, join(path, &entry.key), format!("no such key{hint}"));
+                self.problem_at(
+                    &entry.place,
+                    join(path, &entry.key),
+                    format!("no such key{hint}"),
+                );
             }
         }
         Some(map)
@@ -184,7 +245,11 @@ impl<'a> Reader<'a> {
     pub(super) fn any_map<'n>(&mut self, node: &'n Node, path: &str) -> Option<&'n Node> {
         if !matches!(node.value, Value::Null | Value::Map(_)) {
             let (form, kind) = (form(path), node.value.kind());
-            self.problem_at(&node.place, path, format!("a mapping is wanted here, not {kind}{form}"));
+            self.problem_at(
+                &node.place,
+                path,
+                format!("a mapping is wanted here, not {kind}{form}"),
+            );
             return None;
         }
         let mut first = BTreeMap::new();
@@ -195,7 +260,11 @@ impl<'a> Reader<'a> {
                 } else {
                     String::new()
                 };
-                self.problem_at(&entry.place, join(path, &entry.key), format!("given twice{line}"));
+                self.problem_at(
+                    &entry.place,
+                    join(path, &entry.key),
+                    format!("given twice{line}"),
+                );
             }
         }
         Some(node)
@@ -205,8 +274,13 @@ impl<'a> Reader<'a> {
 /// What a list or mapping looks like, if the table has an example of it or of what it is in.
 fn form(path: &str) -> String {
     let key = path.split('[').next().unwrap_or_default();
-    let example = KEYS.iter().find(|known| known.path == key).and_then(|known| known.example.first());
-    example.map_or(String::new(), |example| format!(", as in {}", example.split("  ").next().unwrap_or_default()))
+    let example = KEYS
+        .iter()
+        .find(|known| known.path == key)
+        .and_then(|known| known.example.first());
+    example.map_or(String::new(), |example| {
+        format!(", as in {}", example.split("  ").next().unwrap_or_default())
+    })
 }
 
 /// A path and the name of something in it, quoted where its dots would look like the path's.
@@ -221,10 +295,17 @@ pub(super) fn join(path: &str, key: &str) -> String {
 /// The name that was probably meant.
 pub(super) fn nearest<S: AsRef<str>>(written: &str, names: impl Iterator<Item = S>) -> Option<S> {
     let written = written.to_ascii_lowercase();
-    let measured = names.map(|name| (distance(&written, &name.as_ref().to_ascii_lowercase()), name));
+    let measured = names.map(|name| {
+        (
+            distance(&written, &name.as_ref().to_ascii_lowercase()),
+            name,
+        )
+    });
     // A short word must not become any other short word.
-    let near = measured.filter(|(distance, name)| *distance <= DISTANCE_MAX.min(name.as_ref().len() / 2));
-    near.min_by_key(|(distance, _)| *distance).map(|(_, name)| name)
+    let near =
+        measured.filter(|(distance, name)| *distance <= DISTANCE_MAX.min(name.as_ref().len() / 2));
+    near.min_by_key(|(distance, _)| *distance)
+        .map(|(_, name)| name)
 }
 
 /// How many letters must be added, dropped or changed to make one of the other (Levenshtein).
@@ -235,7 +316,9 @@ fn distance(from: &str, to: &str) -> usize {
         let mut diagonal = i;
         let mut left = i + 1;
         for (above, b) in row.iter_mut().skip(1).zip(&to) {
-            let cost = (diagonal + usize::from(a != *b)).min(left + 1).min(*above + 1);
+            let cost = (diagonal + usize::from(a != *b))
+                .min(left + 1)
+                .min(*above + 1);
             diagonal = *above;
             *above = cost;
             left = cost;

@@ -36,16 +36,22 @@ impl Repositories {
     /// The settings of `registry.example.org/team/app`. The longest pattern that matches counts.
     #[must_use]
     pub fn policy(&self, repository: &str) -> RepositoryPolicy {
-        let matching = self.0.iter().filter(|(pattern, _)| pattern.matches(repository));
-        matching.max_by_key(|(pattern, _)| pattern.text.len()).map(|(_, policy)| *policy).unwrap_or_default()
+        let matching = self
+            .0
+            .iter()
+            .filter(|(pattern, _)| pattern.matches(repository));
+        matching
+            .max_by_key(|(pattern, _)| pattern.text.len())
+            .map(|(_, policy)| *policy)
+            .unwrap_or_default()
     }
 
     /// Whether a registry has a shared repository.
     #[must_use]
     pub fn shares_any(&self, registry: &HostPort) -> bool {
-        self.0
-            .iter()
-            .any(|(pattern, policy)| policy.shared && pattern.registry.in_image_names() == registry.in_image_names())
+        self.0.iter().any(|(pattern, policy)| {
+            policy.shared && pattern.registry.in_image_names() == registry.in_image_names()
+        })
     }
 
     pub(super) fn registries(&self) -> impl Iterator<Item = &HostPort> {
@@ -55,20 +61,36 @@ impl Repositories {
     pub(super) fn read(reader: &mut Reader<'_>) -> Self {
         const PATH: &str = "repositories";
         let mut all = Vec::new();
-        let map = reader.node(PATH).and_then(|node| reader.any_map(node, PATH));
+        let map = reader
+            .node(PATH)
+            .and_then(|node| reader.any_map(node, PATH));
         for entry in map.map_or(&[][..], Node::entries) {
             let path = join(PATH, &entry.key);
-            let pattern =
-                entry.key.parse().map_err(|error: &str| reader.problem_at(&entry.place, path.as_str(), error));
-            let Some(map) = reader.map(&entry.node, &path, &["shared", "keep"]) else { continue };
-            let shared = reader.field(map, &path, "shared", scalar::boolean).unwrap_or(false);
+            let pattern = entry
+                .key
+                .parse()
+                .map_err(|error: &str| reader.problem_at(&entry.place, path.as_str(), error));
+            let Some(map) = reader.map(&entry.node, &path, &["shared", "keep"]) else {
+                continue;
+            };
+            let shared = reader
+                .field(map, &path, "shared", scalar::boolean)
+                .unwrap_or(false);
             let keep = reader.field(map, &path, "keep", |text| {
                 text.parse()
                     .ok()
                     .filter(|keep| *keep <= KEEP_MAX)
                     .ok_or_else(|| format!("must be 0 to {KEEP_MAX} nodes"))
             });
-            all.extend(pattern.map(|pattern| (pattern, RepositoryPolicy { shared, keep: keep.unwrap_or(0) })));
+            all.extend(pattern.map(|pattern| {
+                (
+                    pattern,
+                    RepositoryPolicy {
+                        shared,
+                        keep: keep.unwrap_or(0),
+                    },
+                )
+            }));
         }
         Self(all)
     }
@@ -76,7 +98,11 @@ impl Repositories {
 
 impl RepositoryPattern {
     fn matches(&self, repository: &str) -> bool {
-        if self.text.ends_with('/') { repository.starts_with(&self.text) } else { repository == self.text }
+        if self.text.ends_with('/') {
+            repository.starts_with(&self.text)
+        } else {
+            repository == self.text
+        }
     }
 }
 
@@ -87,14 +113,24 @@ impl FromStr for RepositoryPattern {
         const FORM: &str = "write the registry and the repository without a tag, as in registry.example.org/team/app, \
                             registry.example.org/team/* or docker.io/library/alpine";
         let (registry, path) = text.split_once('/').ok_or(FORM)?;
-        let is_letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
+        let is_letter =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
         let mut segments = text.strip_suffix("/*").unwrap_or(text).split('/').skip(1);
         let is_host = registry.contains(['.', ':']) || registry == "localhost";
-        if !is_host || !segments.all(|segment| !segment.is_empty() && segment.bytes().all(is_letter)) {
+        if !is_host
+            || !segments.all(|segment| !segment.is_empty() && segment.bytes().all(is_letter))
+        {
             return Err(FORM);
         }
         let registry: HostPort = registry.parse()?;
-        Ok(Self { text: format!("{}/{}", registry.in_image_names(), path.trim_end_matches('*')), registry })
+        Ok(Self {
+            text: format!(
+                "{}/{}",
+                registry.in_image_names(),
+                path.trim_end_matches('*')
+            ),
+            registry,
+        })
     }
 }
 
@@ -115,9 +151,17 @@ mod tests {
             ("r.example:5000/team/a", false, 0),
             ("docker.io/library/a", false, 1),
         ] {
-            assert_eq!(config.repositories.policy(repository), RepositoryPolicy { shared, keep }, "{repository}");
+            assert_eq!(
+                config.repositories.policy(repository),
+                RepositoryPolicy { shared, keep },
+                "{repository}"
+            );
         }
-        assert!(config.registries.contains_key(&"r.example".parse().unwrap()));
+        assert!(
+            config
+                .registries
+                .contains_key(&"r.example".parse().unwrap())
+        );
     }
 
     #[test]

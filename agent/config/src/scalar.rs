@@ -35,27 +35,44 @@ pub fn rate(text: &str) -> Parsed<u64> {
             "'{text}' may mean bits: a rate is in bytes per second, with B or nothing, as in 20M or 64KB"
         ));
     }
-    quantity::bytes(amount, Base::Binary)?
-        .ok_or_else(|| format!("'{text}' is not a rate in bytes per second, as in 20M, 64KB, 1GB or 0 for no limit"))
+    quantity::bytes(amount, Base::Binary)?.ok_or_else(|| {
+        format!(
+            "'{text}' is not a rate in bytes per second, as in 20M, 64KB, 1GB or 0 for no limit"
+        )
+    })
 }
 
 /// Disk space: a size, or a share in percent.
 pub(super) fn space(text: &str) -> Parsed<Space> {
     if let Some(percent) = text.strip_suffix('%') {
-        let percent = percent.trim_end().parse().ok().filter(|percent| *percent <= 100);
-        return percent.map(Space::Percent).ok_or_else(|| format!("'{text}' is not a share between 0% and 100%"));
+        let percent = percent
+            .trim_end()
+            .parse()
+            .ok()
+            .filter(|percent| *percent <= 100);
+        return percent
+            .map(Space::Percent)
+            .ok_or_else(|| format!("'{text}' is not a share between 0% and 100%"));
     }
     let bytes = quantity::bytes(text, Base::Decimal)?;
-    bytes.map(Space::Bytes).ok_or_else(|| format!("'{text}' is neither a size, as in 20GiB, nor a share, as in 15%"))
+    bytes
+        .map(Space::Bytes)
+        .ok_or_else(|| format!("'{text}' is neither a size, as in 20GiB, nor a share, as in 15%"))
 }
 
 /// How long an answer for a tag may be used again. A number is seconds, as every time to live is: in DNS, in HTTP.
 pub(super) fn tag_ttl(text: &str) -> Parsed<Duration> {
-    let seconds = text.parse().ok().filter(|_| quantity::is_number(text)).map(Duration::from_secs);
+    let seconds = text
+        .parse()
+        .ok()
+        .filter(|_| quantity::is_number(text))
+        .map(Duration::from_secs);
     let ttl = seconds.map_or_else(|| quantity::duration(text), Ok)?;
     match ttl <= TTL_MAX {
         true => Ok(ttl),
-        false => Err(format!("'{text}' is longer than 24h, after which no answer for a tag is used")),
+        false => Err(format!(
+            "'{text}' is longer than 24h, after which no answer for a tag is used"
+        )),
     }
 }
 
@@ -69,27 +86,39 @@ pub(super) fn listen(text: &str) -> Parsed<SocketAddr> {
 /// An IP address, IPv4 in its own clothes.
 pub(super) fn ip(text: &str) -> Parsed<IpAddr> {
     let parsed: Result<IpAddr, _> = text.parse();
-    parsed.map(|ip| ip.to_canonical()).map_err(|_| format!("'{text}' is not an IP address (no port, no host name)"))
+    parsed
+        .map(|ip| ip.to_canonical())
+        .map_err(|_| format!("'{text}' is not an IP address (no port, no host name)"))
 }
 
 /// A name of a node, a cluster or a zone.
 pub(super) fn name(text: &str) -> Parsed<String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '/' | ':');
     if text.is_empty() || text.len() > NAME_CHARS_MAX || !text.chars().all(fits) {
-        return Err(format!("'{text}' is not a name: 1 to {NAME_CHARS_MAX} letters, digits and . - _ / : are"));
+        return Err(format!(
+            "'{text}' is not a name: 1 to {NAME_CHARS_MAX} letters, digits and . - _ / : are"
+        ));
     }
     Ok(text.to_owned())
 }
 
 /// A path of a file; relative ones are relative to where the agent was started.
 pub(super) fn file(text: &str) -> Parsed<PathBuf> {
-    if text.is_empty() { Err("the path is empty".to_owned()) } else { Ok(PathBuf::from(text)) }
+    if text.is_empty() {
+        Err("the path is empty".to_owned())
+    } else {
+        Ok(PathBuf::from(text))
+    }
 }
 
 /// A path that does not depend on where the agent was started.
 pub(super) fn absolute(text: &str) -> Parsed<PathBuf> {
     let path = file(text)?;
-    if path.is_absolute() { Ok(path) } else { Err(format!("'{text}' must be absolute, as in /var/lib/darter")) }
+    if path.is_absolute() {
+        Ok(path)
+    } else {
+        Err(format!("'{text}' must be absolute, as in /var/lib/darter"))
+    }
 }
 
 /// True or false, in the words of YAML 1.1, of which 1.2 has the first.
@@ -109,7 +138,14 @@ pub(super) fn role(text: &str) -> Parsed<Role> {
 
 /// How peers talk.
 pub(super) fn transport(text: &str) -> Parsed<Transport> {
-    one_of(text, &[("auto", Transport::Auto), ("quic", Transport::Quic), ("tcp", Transport::Tcp)])
+    one_of(
+        text,
+        &[
+            ("auto", Transport::Auto),
+            ("quic", Transport::Quic),
+            ("tcp", Transport::Tcp),
+        ],
+    )
 }
 
 /// What to do while a registry is down.
@@ -120,12 +156,20 @@ pub(super) fn when_registry_down(text: &str) -> Parsed<WhenRegistryDown> {
 
 /// When bytes may leave.
 pub(super) fn verify(text: &str) -> Parsed<Verify> {
-    one_of(text, &[("streaming", Verify::Streaming), ("before_stream", Verify::BeforeStream)])
+    one_of(
+        text,
+        &[
+            ("streaming", Verify::Streaming),
+            ("before_stream", Verify::BeforeStream),
+        ],
+    )
 }
 
 /// How much is logged.
 pub(super) fn log(text: &str) -> Parsed<String> {
-    log_filter::parse(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
+    log_filter::parse(text)
+        .map(|_| text.to_owned())
+        .map_err(|error| error.to_string())
 }
 
 /// How blobs are cut.
@@ -139,7 +183,8 @@ pub(super) fn piece_size(text: &str) -> Parsed<PieceSizeRule> {
     let bytes = quantity::bytes(text, Base::Decimal)?;
     let bytes = bytes.ok_or_else(|| format!("'{text}' is not auto, dragonfly or a size"))?;
     let size = u32::try_from(bytes).ok().and_then(PieceSize::new);
-    size.map(PieceSizeRule::Fixed).ok_or_else(|| format!("'{text}' is not between 4KiB and 16MiB"))
+    size.map(PieceSizeRule::Fixed)
+        .ok_or_else(|| format!("'{text}' is not between 4KiB and 16MiB"))
 }
 
 /// A regular expression.
@@ -147,14 +192,23 @@ pub(super) fn regex(text: &str) -> Parsed<Regex> {
     Regex::new(text).map_err(|error| {
         // The library draws a picture over several lines; the last says what is wrong.
         let picture = error.to_string();
-        let last = picture.lines().last().unwrap_or_default().trim().trim_start_matches("error: ").to_owned();
+        let last = picture
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .trim()
+            .trim_start_matches("error: ")
+            .to_owned();
         format!("'{text}' is not a regular expression: {last}")
     })
 }
 
 /// The URL of a registry: scheme and authority, nothing else.
 pub(super) fn registry_url(text: &str) -> Parsed<http::Uri> {
-    const REGISTRY: Meant = Meant { what: "a registry", example: "https://index.docker.io" };
+    const REGISTRY: Meant = Meant {
+        what: "a registry",
+        example: "https://index.docker.io",
+    };
     let url = url(text, REGISTRY)?;
     if !matches!(url.path(), "" | "/") {
         return Err(REGISTRY.is_not(text, "it has a path"));
@@ -164,17 +218,32 @@ pub(super) fn registry_url(text: &str) -> Parsed<http::Uri> {
 
 /// The URL of a hub of models, with the path that stands before its own.
 pub(super) fn hub(text: &str) -> Parsed<http::Uri> {
-    url(text, Meant { what: "a hub of models", example: "https://huggingface.co" })
+    url(
+        text,
+        Meant {
+            what: "a hub of models",
+            example: "https://huggingface.co",
+        },
+    )
 }
 
 /// The URL of an index of Python packages, with the path that stands before `/simple`.
 pub(super) fn index(text: &str) -> Parsed<http::Uri> {
-    url(text, Meant { what: "an index of packages", example: "https://pypi.org" })
+    url(
+        text,
+        Meant {
+            what: "an index of packages",
+            example: "https://pypi.org",
+        },
+    )
 }
 
 /// The URL of a collector of OpenTelemetry's; without a path it is that for traces.
 pub(super) fn collector(text: &str) -> Parsed<http::Uri> {
-    const COLLECTOR: Meant = Meant { what: "a collector", example: "http://otel-collector:4318" };
+    const COLLECTOR: Meant = Meant {
+        what: "a collector",
+        example: "http://otel-collector:4318",
+    };
     let url = url(text, COLLECTOR)?;
     if !matches!(url.path(), "" | "/") {
         return Ok(url);
@@ -186,10 +255,15 @@ pub(super) fn collector(text: &str) -> Parsed<http::Uri> {
 
 /// The URL of a registry that stands before another one: scheme, authority, and what takes the place of `/v2` in a path.
 pub(super) fn via(text: &str) -> Parsed<http::Uri> {
-    const REGISTRY: Meant = Meant { what: "a registry", example: "https://harbor.example/v2/hub" };
+    const REGISTRY: Meant = Meant {
+        what: "a registry",
+        example: "https://harbor.example/v2/hub",
+    };
     let url = url(text, REGISTRY)?;
     let path = url.path().trim_end_matches('/');
-    if !path.is_empty() && (!path.split('/').any(|segment| segment == "v2") || path.contains(['%', ';'])) {
+    if !path.is_empty()
+        && (!path.split('/').any(|segment| segment == "v2") || path.contains(['%', ';']))
+    {
         return Err(REGISTRY.is_not(text, "its path has no /v2 in it"));
     }
     let path = if path.is_empty() { "/v2" } else { path };
@@ -207,7 +281,10 @@ struct Meant {
 
 impl Meant {
     fn is_not(self, text: &str, why: &str) -> String {
-        format!("'{text}' is not the URL of {}, as in {}: {why}", self.what, self.example)
+        format!(
+            "'{text}' is not the URL of {}, as in {}: {why}",
+            self.what, self.example
+        )
     }
 }
 
@@ -222,7 +299,10 @@ fn url(text: &str, meant: Meant) -> Parsed<http::Uri> {
         return Err(wrong("it starts with neither https:// nor http://"));
     }
     let authority = url.authority().ok_or_else(|| wrong("it names no host"))?;
-    authority.as_str().parse::<darter_common::host::HostPort>().map_err(wrong)?;
+    authority
+        .as_str()
+        .parse::<darter_common::host::HostPort>()
+        .map_err(wrong)?;
     if url.query().is_some() {
         return Err(wrong("it has a query"));
     }
@@ -231,10 +311,14 @@ fn url(text: &str, meant: Meant) -> Parsed<http::Uri> {
 
 /// One of a few words, in small letters or capitals.
 fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> Parsed<T> {
-    choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)).map(|(_, value)| *value).ok_or_else(|| {
-        let words: Vec<_> = choices.iter().map(|(word, _)| *word).collect();
-        format!("'{text}' is not one of: {}", words.join(", "))
-    })
+    choices
+        .iter()
+        .find(|(word, _)| word.eq_ignore_ascii_case(text))
+        .map(|(_, value)| *value)
+        .ok_or_else(|| {
+            let words: Vec<_> = choices.iter().map(|(word, _)| *word).collect();
+            format!("'{text}' is not one of: {}", words.join(", "))
+        })
 }
 
 #[cfg(test)]
@@ -244,16 +328,35 @@ mod tests {
     #[test]
     fn a_collector_has_the_usual_path_unless_it_names_one() {
         let url = |text: &str| collector(text).map(|url| url.to_string());
-        assert_eq!(url("http://otel:4318").as_deref(), Ok("http://otel:4318/v1/traces"));
-        assert_eq!(url("https://otel/in/traces").as_deref(), Ok("https://otel/in/traces"));
-        assert!(url("otel:4318").unwrap_err().starts_with("'otel:4318' is not the URL of a collector"));
+        assert_eq!(
+            url("http://otel:4318").as_deref(),
+            Ok("http://otel:4318/v1/traces")
+        );
+        assert_eq!(
+            url("https://otel/in/traces").as_deref(),
+            Ok("https://otel/in/traces")
+        );
+        assert!(
+            url("otel:4318")
+                .unwrap_err()
+                .starts_with("'otel:4318' is not the URL of a collector")
+        );
     }
 
     #[test]
     fn a_size_is_a_power_of_1000_unless_it_says_otherwise() {
-        assert_eq!((size("20G"), size("20GB"), size("20Gi")), (Ok(20_000_000_000), Ok(20_000_000_000), Ok(20 << 30)));
-        assert_eq!((space("20G"), space("1GiB")), (Ok(Space::Bytes(20_000_000_000)), Ok(Space::Bytes(1 << 30))));
-        assert_eq!((space("15%"), space("15 %")), (Ok(Space::Percent(15)), Ok(Space::Percent(15))));
+        assert_eq!(
+            (size("20G"), size("20GB"), size("20Gi")),
+            (Ok(20_000_000_000), Ok(20_000_000_000), Ok(20 << 30))
+        );
+        assert_eq!(
+            (space("20G"), space("1GiB")),
+            (Ok(Space::Bytes(20_000_000_000)), Ok(Space::Bytes(1 << 30)))
+        );
+        assert_eq!(
+            (space("15%"), space("15 %")),
+            (Ok(Space::Percent(15)), Ok(Space::Percent(15)))
+        );
         for text in ["101%", "%", "-1%", "1.5%", "x"] {
             assert!(space(text).is_err(), "{text}");
         }
@@ -291,18 +394,36 @@ mod tests {
 
     #[test]
     fn a_number_is_a_time_to_live_in_seconds() {
-        for (text, expected) in
-            [("300", Some(300)), ("0", Some(0)), ("5 min", Some(300)), ("86401", None), ("+5", None)]
-        {
-            assert_eq!(tag_ttl(text).ok(), expected.map(Duration::from_secs), "{text}");
+        for (text, expected) in [
+            ("300", Some(300)),
+            ("0", Some(0)),
+            ("5 min", Some(300)),
+            ("86401", None),
+            ("+5", None),
+        ] {
+            assert_eq!(
+                tag_ttl(text).ok(),
+                expected.map(Duration::from_secs),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn truth_is_written_in_many_ways() {
         for (words, expected) in [
-            (&["true", "True", "TRUE", "yes", "Yes", "YES", "y", "Y", "on", "On", "ON"][..], Some(true)),
-            (&["false", "False", "FALSE", "no", "No", "NO", "n", "N", "off", "Off", "OFF"][..], Some(false)),
+            (
+                &[
+                    "true", "True", "TRUE", "yes", "Yes", "YES", "y", "Y", "on", "On", "ON",
+                ][..],
+                Some(true),
+            ),
+            (
+                &[
+                    "false", "False", "FALSE", "no", "No", "NO", "n", "N", "off", "Off", "OFF",
+                ][..],
+                Some(false),
+            ),
             (&["", "1", "0", "t", "maybe", "null"][..], None),
         ] {
             for word in words {
@@ -315,17 +436,33 @@ mod tests {
     #[test]
     fn a_path_takes_the_place_of_v2() {
         for (text, expected) in [
-            ("https://harbor.example/v2/hub", Some("https://harbor.example/v2/hub")),
-            ("https://harbor.example/v2/hub/", Some("https://harbor.example/v2/hub")),
-            ("http://cache.example:5000", Some("http://cache.example:5000/v2")),
-            ("https://art.example/api/docker/hub/v2", Some("https://art.example/api/docker/hub/v2")),
+            (
+                "https://harbor.example/v2/hub",
+                Some("https://harbor.example/v2/hub"),
+            ),
+            (
+                "https://harbor.example/v2/hub/",
+                Some("https://harbor.example/v2/hub"),
+            ),
+            (
+                "http://cache.example:5000",
+                Some("http://cache.example:5000/v2"),
+            ),
+            (
+                "https://art.example/api/docker/hub/v2",
+                Some("https://art.example/api/docker/hub/v2"),
+            ),
             ("https://harbor.example/hub", None),
             ("https://harbor.example/v2/%2e%2e", None),
             ("https://harbor.example/v2?ns=a", None),
             ("https://me:hunter2@harbor.example/v2", None),
             ("harbor.example/v2/hub", None),
         ] {
-            assert_eq!(via(text).ok().map(|url| url.to_string()).as_deref(), expected, "{text}");
+            assert_eq!(
+                via(text).ok().map(|url| url.to_string()).as_deref(),
+                expected,
+                "{text}"
+            );
         }
     }
 
@@ -346,7 +483,9 @@ mod tests {
         ] {
             assert_eq!(registry_url(text).is_ok(), fits, "{text}");
         }
-        let refused = registry_url("https://me:hunter2@a").err().unwrap_or_default();
+        let refused = registry_url("https://me:hunter2@a")
+            .err()
+            .unwrap_or_default();
         assert!(!refused.is_empty() && !refused.contains("hunter2"));
     }
 }

@@ -38,7 +38,11 @@ impl Config {
     /// A value as YAML. What null leaves to the agent is told as it was found.
     fn in_force(&self, path: &str, default: &str) -> String {
         let given = self.origin.root.at(path).is_some();
-        let text = self.origin.root.at(path).map_or_else(|| default.to_owned(), |node| flow(&node.value));
+        let text = self
+            .origin
+            .root
+            .at(path)
+            .map_or_else(|| default.to_owned(), |node| flow(&node.value));
         match path {
             "node.name" if text == "null" => flow(&Value::Scalar(self.node.name.clone())),
             // Which address is found depends on the members that discovery names.
@@ -60,10 +64,19 @@ fn flow(value: &Value) -> String {
     match value {
         Value::Null => "null".to_owned(),
         Value::Scalar(text) => quoted(text),
-        Value::List(items) => format!("[{}]", all(items.iter().map(|Node { value, .. }| flow(value)).collect())),
+        Value::List(items) => format!(
+            "[{}]",
+            all(items.iter().map(|Node { value, .. }| flow(value)).collect())
+        ),
         Value::Map(entries) => {
             let entry = |key: &str, value: &Value| format!("{}: {}", quoted(key), flow(value));
-            format!("{{{}}}", all(entries.iter().map(|it| entry(&it.key, &it.node.value)).collect()))
+            format!(
+                "{{{}}}",
+                all(entries
+                    .iter()
+                    .map(|it| entry(&it.key, &it.node.value))
+                    .collect())
+            )
         }
     }
 }
@@ -75,5 +88,9 @@ fn quoted(text: &str) -> String {
         && text.chars().all(plain)
         && !text.eq_ignore_ascii_case("null");
     // JSON's strings are YAML's, and a text cannot fail to become one.
-    if means_itself { text.to_owned() } else { serde_json::to_string(text).unwrap_or_default() }
+    if means_itself {
+        text.to_owned()
+    } else {
+        serde_json::to_string(text).unwrap_or_default()
+    }
 }

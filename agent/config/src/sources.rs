@@ -28,10 +28,21 @@ pub(super) fn discovery(reader: &mut Reader<'_>, gossip: Option<SocketAddr>) -> 
     const PATH: &str = "discovery";
     // An agent that takes whichever port is free is found by its own address; others are where the default is.
     let default = || scalar::listen(defaults::of("gossip.listen")).ok();
-    let port = gossip.filter(|listen| listen.port() != 0).or_else(default).map_or(0, |listen| listen.port());
-    let sources = reader.each(reader.node(PATH), PATH, |reader, item, path| source(reader, item, path, port));
+    let port = gossip
+        .filter(|listen| listen.port() != 0)
+        .or_else(default)
+        .map_or(0, |listen| listen.port());
+    let sources = reader.each(reader.node(PATH), PATH, |reader, item, path| {
+        source(reader, item, path, port)
+    });
     if sources.len() > SOURCES_MAX {
-        reader.problem(PATH, format!("{} sources, at most {SOURCES_MAX} are possible", sources.len()));
+        reader.problem(
+            PATH,
+            format!(
+                "{} sources, at most {SOURCES_MAX} are possible",
+                sources.len()
+            ),
+        );
     }
     sources
 }
@@ -39,7 +50,11 @@ pub(super) fn discovery(reader: &mut Reader<'_>, gossip: Option<SocketAddr>) -> 
 fn source(reader: &mut Reader<'_>, node: &Node, path: &str, port: u16) -> Option<Source> {
     let map = reader.map(node, path, &["static", "file", "http", "dns", "kubernetes"])?;
     let [entry] = map.entries() else {
-        reader.problem_at(&node.place, path, "one of static, file, http, dns or kubernetes is wanted here");
+        reader.problem_at(
+            &node.place,
+            path,
+            "one of static, file, http, dns or kubernetes is wanted here",
+        );
         return None;
     };
     let path = &join(path, &entry.key);
@@ -47,11 +62,15 @@ fn source(reader: &mut Reader<'_>, node: &Node, path: &str, port: u16) -> Option
         "static" => list(reader, entry, path),
         "file" => {
             const MISSING: &str = "a file with an address per line";
-            Some(Source::File { path: only(reader, entry, path, "path", MISSING, scalar::absolute)? })
+            Some(Source::File {
+                path: only(reader, entry, path, "path", MISSING, scalar::absolute)?,
+            })
         }
         "http" => {
             const MISSING: &str = "where the list of members is asked for";
-            Some(Source::Web { url: only(reader, entry, path, "url", MISSING, web_url)? })
+            Some(Source::Web {
+                url: only(reader, entry, path, "url", MISSING, web_url)?,
+            })
         }
         "dns" => name(reader, entry, path, port),
         "kubernetes" => objects(reader, entry, path, port),
@@ -62,7 +81,9 @@ fn source(reader: &mut Reader<'_>, node: &Node, path: &str, port: u16) -> Option
 
 /// Whether no source can ever find a member.
 pub(super) fn name_nobody(sources: &[Source]) -> bool {
-    sources.iter().all(|source| matches!(source, Source::Fixed { addresses } if addresses.is_empty()))
+    sources
+        .iter()
+        .all(|source| matches!(source, Source::Fixed { addresses } if addresses.is_empty()))
 }
 
 /// The only value that a source has, which may be written without its key.
@@ -85,13 +106,20 @@ fn list(reader: &mut Reader<'_>, entry: &Entry, path: &str) -> Option<Source> {
     let addresses = match &entry.node.value {
         // The addresses without their key, as everybody writes them first.
         Value::List(_) => reader.scalars(Some(&entry.node), path, parsed::<Address>),
-        Value::Scalar(_) => reader.scalar(&entry.node, path, parsed::<Address>).into_iter().collect(),
+        Value::Scalar(_) => reader
+            .scalar(&entry.node, path, parsed::<Address>)
+            .into_iter()
+            .collect(),
         Value::Null | Value::Map(_) => {
             let map = reader.map(&entry.node, path, &["addresses"])?;
             let path = join(path, "addresses");
             let addresses = map.at("addresses");
             if addresses.is_none() {
-                reader.problem_at(&entry.place, path.as_str(), "missing: a list as in [\"10.77.0.2:8002\"]");
+                reader.problem_at(
+                    &entry.place,
+                    path.as_str(),
+                    "missing: a list as in [\"10.77.0.2:8002\"]",
+                );
             }
             reader.scalars(addresses, &path, parsed::<Address>)
         }
@@ -103,39 +131,78 @@ fn list(reader: &mut Reader<'_>, entry: &Entry, path: &str) -> Option<Source> {
 fn web_url(text: &str) -> Parsed<http::Uri> {
     let url = text.parse::<http::Uri>().ok();
     let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-    let url = url.filter(|url| url.authority().is_some_and(|authority| !authority.as_str().contains('@')));
+    let url = url.filter(|url| {
+        url.authority()
+            .is_some_and(|authority| !authority.as_str().contains('@'))
+    });
     url.ok_or_else(|| format!("'{text}' is no URL as in https://inventory.example.org/peers"))
 }
 
 fn name(reader: &mut Reader<'_>, entry: &Entry, path: &str, gossip: u16) -> Option<Source> {
     if let Value::Scalar(_) = entry.node.value {
         let name = reader.scalar(&entry.node, path, dns_name)?;
-        return Some(Source::Dns(dns::Query { name, port: gossip, servers: Vec::new() }));
+        return Some(Source::Dns(dns::Query {
+            name,
+            port: gossip,
+            servers: Vec::new(),
+        }));
     }
     let map = reader.map(&entry.node, path, &["name", "port", "servers"])?;
-    let name = reader.required(map, &entry.place, path, "name", "the name to look up", dns_name);
+    let name = reader.required(
+        map,
+        &entry.place,
+        path,
+        "name",
+        "the name to look up",
+        dns_name,
+    );
     let port = reader.field(map, path, "port", port).unwrap_or(gossip);
     let servers = reader.scalars(map.at("servers"), &join(path, "servers"), server);
     if servers.len() > SERVERS_MAX {
-        reader.problem_in(map, path, "servers", format!("more than {SERVERS_MAX} resolvers"));
+        reader.problem_in(
+            map,
+            path,
+            "servers",
+            format!("more than {SERVERS_MAX} resolvers"),
+        );
     }
-    Some(Source::Dns(dns::Query { name: name?, port, servers }))
+    Some(Source::Dns(dns::Query {
+        name: name?,
+        port,
+        servers,
+    }))
 }
 
 fn objects(reader: &mut Reader<'_>, entry: &Entry, path: &str, port: u16) -> Option<Source> {
-    let map = reader.map(&entry.node, path, &["service", "namespace", "nodes", "kubeconfig"])?;
+    let map = reader.map(
+        &entry.node,
+        path,
+        &["service", "namespace", "nodes", "kubeconfig"],
+    )?;
     let service = reader.field(map, path, "service", label);
     let namespace = reader.field(map, path, "namespace", label);
     let kubeconfig = reader.field(map, path, "kubeconfig", scalar::absolute);
-    let nodes = if map.given("nodes").is_some() { reader.field(map, path, "nodes", scalar::boolean)? } else { false };
+    let nodes = if map.given("nodes").is_some() {
+        reader.field(map, path, "nodes", scalar::boolean)?
+    } else {
+        false
+    };
     match (map.given("service"), nodes) {
-        (None, false) => reader.problem_at(&entry.place, path, "a service, or nodes: true, is wanted here"),
+        (None, false) => reader.problem_at(
+            &entry.place,
+            path,
+            "a service, or nodes: true, is wanted here",
+        ),
         (Some(_), true) => {
             let message = "a service and nodes: true are two sources, each with its own entry";
             reader.problem_at(&entry.place, path, message);
         }
         (None, true) if namespace.is_some() => {
-            reader.problem_at(&entry.place, join(path, "namespace"), "of no use with nodes: true, nodes have none");
+            reader.problem_at(
+                &entry.place,
+                join(path, "namespace"),
+                "of no use with nodes: true, nodes have none",
+            );
         }
         _ => {}
     }
@@ -143,14 +210,20 @@ fn objects(reader: &mut Reader<'_>, entry: &Entry, path: &str, port: u16) -> Opt
         Some(service) => kubernetes::Watched::Service { namespace, service },
         None => kubernetes::Watched::Nodes,
     };
-    Some(Source::Kubernetes(kubernetes::Query { what, port, kubeconfig }))
+    Some(Source::Kubernetes(kubernetes::Query {
+        what,
+        port,
+        kubeconfig,
+    }))
 }
 
 pub(super) fn dns_name(text: &str) -> Parsed<String> {
     if is_host_name(text) {
         return Ok(text.to_ascii_lowercase());
     }
-    Err(format!("'{text}' is not a name in DNS, as in darter.kube-system.svc.cluster.local (no port, no address)"))
+    Err(format!(
+        "'{text}' is not a name in DNS, as in darter.kube-system.svc.cluster.local (no port, no address)"
+    ))
 }
 
 fn port(text: &str) -> Parsed<u16> {
@@ -159,9 +232,15 @@ fn port(text: &str) -> Parsed<u16> {
 }
 
 fn server(text: &str) -> Parsed<SocketAddr> {
-    let server = text.parse::<SocketAddr>().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, DNS_PORT).into()));
-    let server = server.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified());
-    server.ok_or_else(|| format!("'{text}' is not the address of a resolver, as in 10.96.0.10 or [fd00::a]:53"))
+    let server = text
+        .parse::<SocketAddr>()
+        .or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, DNS_PORT).into()));
+    let server = server
+        .ok()
+        .filter(|server| server.port() != 0 && !server.ip().is_unspecified());
+    server.ok_or_else(|| {
+        format!("'{text}' is not the address of a resolver, as in 10.96.0.10 or [fd00::a]:53")
+    })
 }
 
 fn label(text: &str) -> Parsed<String> {
@@ -173,5 +252,7 @@ fn label(text: &str) -> Parsed<String> {
     if good {
         return Ok(text.to_owned());
     }
-    Err(format!("'{text}' is not a name in Kubernetes: 1 to {LABEL_BYTES_MAX} lower-case letters, digits and - are"))
+    Err(format!(
+        "'{text}' is not a name in Kubernetes: 1 to {LABEL_BYTES_MAX} lower-case letters, digits and - are"
+    ))
 }

@@ -7,13 +7,18 @@
 /// What the bytes are instead, as far as it can be told, and what to do.
 pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => return Err("this is UTF-32: save it as UTF-8".to_owned()),
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
+            return Err("this is UTF-32: save it as UTF-8".to_owned());
+        }
         [0xff, 0xfe, units @ ..] => utf16(units, u16::from_le_bytes)?,
         [0xfe, 0xff, units @ ..] => utf16(units, u16::from_be_bytes)?,
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
         _ => utf8(bytes)?,
     };
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n").replace('\u{a0}', " "))
+    Ok(text
+        .replace("\r\n", "\n")
+        .replace('\r', "\n")
+        .replace('\u{a0}', " "))
 }
 
 /// The same for what is read in part only, as PEM is: what is no UTF-8 stands between the parts.
@@ -75,8 +80,14 @@ mod tests {
             ("with CRLF", windows.clone().into_bytes()),
             ("from a web page", TEXT.replace(' ', "\u{a0}").into_bytes()),
             ("with CR", TEXT.replace('\n', "\r").into_bytes()),
-            ("UTF-16LE", utf16(&format!("\u{feff}{windows}"), u16::to_le_bytes)),
-            ("UTF-16BE", utf16(&format!("\u{feff}{TEXT}"), u16::to_be_bytes)),
+            (
+                "UTF-16LE",
+                utf16(&format!("\u{feff}{windows}"), u16::to_le_bytes),
+            ),
+            (
+                "UTF-16BE",
+                utf16(&format!("\u{feff}{TEXT}"), u16::to_be_bytes),
+            ),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(TEXT), "{how}");
         }
@@ -92,8 +103,14 @@ mod tests {
                 "line 2 is not UTF-8, but probably in an older code page",
             ),
             (pair("node: {}"), "UTF-16 without a byte-order mark"),
-            (utf16("node: {}", u16::to_be_bytes), "UTF-16 without a byte-order mark"),
-            ([&pair("\u{feff}a")[..], &[0]].concat(), "UTF-16 and is broken"),
+            (
+                utf16("node: {}", u16::to_be_bytes),
+                "UTF-16 without a byte-order mark",
+            ),
+            (
+                [&pair("\u{feff}a")[..], &[0]].concat(),
+                "UTF-16 and is broken",
+            ),
             (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
             (b"\x1f\x8b\x08\0".to_vec(), "gzip"),
             (b"PK\x03\x04".to_vec(), "a ZIP archive"),
@@ -101,7 +118,11 @@ mod tests {
             (b"node: \0".to_vec(), "zero bytes"),
         ] {
             let told = decode(&bytes);
-            assert!(told.as_ref().is_err_and(|message| message.contains(expected)), "{expected}: {told:?}");
+            assert!(
+                told.as_ref()
+                    .is_err_and(|message| message.contains(expected)),
+                "{expected}: {told:?}"
+            );
         }
         assert_eq!(decode_lossy(b"\xe9\n-----BEGIN"), "\u{fffd}\n-----BEGIN");
     }

@@ -7,7 +7,8 @@ use std::fmt;
 
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{
-    DuplicateKeyPolicy, Error, Location, MergeKeyPolicy, NonFiniteFloatPolicy, Spanned, UserMessageFormatter,
+    DuplicateKeyPolicy, Error, Location, MergeKeyPolicy, NonFiniteFloatPolicy, Spanned,
+    UserMessageFormatter,
 };
 
 use super::problems::{Place, Problem};
@@ -40,7 +41,11 @@ pub(super) struct Entry {
 impl Node {
     /// The entries of a mapping; anything else has none.
     pub(super) fn entries(&self) -> &[Entry] {
-        if let Value::Map(entries) = &self.value { entries } else { &[] }
+        if let Value::Map(entries) = &self.value {
+            entries
+        } else {
+            &[]
+        }
     }
 
     /// The entry of a key; the first, if there are more.
@@ -50,12 +55,14 @@ impl Node {
 
     /// The value of a key of the configuration, as in `proxy.listen`.
     pub(super) fn at(&self, path: &str) -> Option<&Self> {
-        path.split('.').try_fold(self, |node, key| Some(&node.get(key)?.node))
+        path.split('.')
+            .try_fold(self, |node, key| Some(&node.get(key)?.node))
     }
 
     /// The same, unless that is null.
     pub(super) fn given(&self, path: &str) -> Option<&Self> {
-        self.at(path).filter(|node| !matches!(node.value, Value::Null))
+        self.at(path)
+            .filter(|node| !matches!(node.value, Value::Null))
     }
 }
 
@@ -94,19 +101,23 @@ pub(super) fn parse(text: &str) -> Result<Node, Problem> {
             let error = error.without_snippet();
             let place = error.location().map_or(Place::Whole, place);
             if let Error::MultipleDocuments { .. } = error {
-                let message =
-                    "a second document begins after ---: a configuration is one, so keep the one that is meant";
+                let message = "a second document begins after ---: a configuration is one, so keep the one that is meant";
                 return Err(Problem::new(place, "", message));
             }
             if text.lines().any(|line| line.starts_with("```")) {
-                let message =
-                    "not valid YAML: remove the lines with ```, which belong to the page that it was copied from";
+                let message = "not valid YAML: remove the lines with ```, which belong to the page that it was copied from";
                 return Err(Problem::new(place, "", message));
             }
             let message = one_line(&error.render_with_formatter(&UserMessageFormatter));
             // The place says that already.
-            let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(message, _)| message);
-            Err(Problem::new(place, "", format!("not valid YAML: {message}")))
+            let message = message
+                .rsplit_once(" at line ")
+                .map_or(message.as_str(), |(message, _)| message);
+            Err(Problem::new(
+                place,
+                "",
+                format!("not valid YAML: {message}"),
+            ))
         }
     }
 }
@@ -116,7 +127,10 @@ fn one_line(text: &str) -> String {
 }
 
 fn place(location: Location) -> Place {
-    Place::File { line: location.line(), column: location.column() }
+    Place::File {
+        line: location.line(),
+        column: location.column(),
+    }
 }
 
 /// The tree as the YAML library gives it.
@@ -131,15 +145,27 @@ enum Raw {
 }
 
 fn node(raw: Spanned<Raw>, source: &str) -> Node {
-    let Spanned { value, referenced, defined } = raw;
+    let Spanned {
+        value,
+        referenced,
+        defined,
+    } = raw;
     let value = match value {
         Raw::Null => Value::Null,
         Raw::Text(text) => Value::Scalar(text),
         Raw::Typed => Value::Scalar(written(defined, source)),
         Raw::List(items) => Value::List(items.into_iter().map(|item| node(item, source)).collect()),
-        Raw::Map(entries) => Value::Map(entries.into_iter().map(|entry| self::entry(entry, source)).collect()),
+        Raw::Map(entries) => Value::Map(
+            entries
+                .into_iter()
+                .map(|entry| self::entry(entry, source))
+                .collect(),
+        ),
     };
-    Node { place: place(referenced), value }
+    Node {
+        place: place(referenced),
+        value,
+    }
 }
 
 fn entry((key, value): (Spanned<Raw>, Spanned<Raw>), source: &str) -> Entry {
@@ -151,16 +177,23 @@ fn entry((key, value): (Spanned<Raw>, Spanned<Raw>), source: &str) -> Entry {
         Value::List(_) => "[...]".to_owned(),
         Value::Map(_) => "{...}".to_owned(),
     };
-    Entry { key: text, place: key.place, node: node(value, source) }
+    Entry {
+        key: text,
+        place: key.place,
+        node: node(value, source),
+    }
 }
 
 /// The text of a scalar as it was written.
 fn written(location: Location, source: &str) -> String {
     let span = location.span();
-    let range = span.byte_offset().zip(span.byte_len()).and_then(|(offset, length)| {
-        let (start, length) = (usize::try_from(offset).ok()?, usize::try_from(length).ok()?);
-        source.get(start..start.checked_add(length)?)
-    });
+    let range = span
+        .byte_offset()
+        .zip(span.byte_len())
+        .and_then(|(offset, length)| {
+            let (start, length) = (usize::try_from(offset).ok()?, usize::try_from(length).ok()?);
+            source.get(start..start.checked_add(length)?)
+        });
     range.unwrap_or_default().trim().to_owned()
 }
 
@@ -293,20 +326,34 @@ mod tests {
     #[test]
     fn empty_documents_are_null() {
         for text in ["", "\n", "# nothing\n", "---\n", "null", "---\n---\n"] {
-            assert!(matches!(parse(text).unwrap().value, Value::Null), "{text:?}");
+            assert!(
+                matches!(parse(text).unwrap().value, Value::Null),
+                "{text:?}"
+            );
         }
     }
 
     #[test]
     fn what_is_not_yaml_has_a_place() {
-        for (text, line) in [("a: [1\nb: 2\n", 2), ("a: 1\n\tb: 2\n", 1), ("a: *nobody\n", 1), ("a: 1\n---\nb: 1\n", 2)]
-        {
+        for (text, line) in [
+            ("a: [1\nb: 2\n", 2),
+            ("a: 1\n\tb: 2\n", 1),
+            ("a: *nobody\n", 1),
+            ("a: 1\n---\nb: 1\n", 2),
+        ] {
             let problem = parse(text).unwrap_err();
-            assert!(matches!(problem.place, Place::File { line: at, .. } if at >= line), "{text:?} {problem:?}");
+            assert!(
+                matches!(problem.place, Place::File { line: at, .. } if at >= line),
+                "{text:?} {problem:?}"
+            );
             assert!(!problem.message.contains('\n'));
         }
         assert!(matches!(parse("a: 1\n---\n").unwrap().value, Value::Map(_)));
         let told = parse("a: 1\n---\n# old\nb: 1\n").unwrap_err();
-        assert!(told.message.starts_with("a second document begins after ---"), "{told:?}");
+        assert!(
+            told.message
+                .starts_with("a second document begins after ---"),
+            "{told:?}"
+        );
     }
 }

@@ -57,7 +57,10 @@ impl FromStr for Nodes {
         match (text, text.strip_prefix("zone=")) {
             ("all", _) => Ok(Self::All),
             (_, Some(zone)) if !zone.is_empty() => Ok(Self::Zone(zone.to_owned())),
-            _ => text.parse().map(Self::Some).map_err(|_| format!("'{text}' is not all, a number, or zone=NAME")),
+            _ => text
+                .parse()
+                .map(Self::Some)
+                .map_err(|_| format!("'{text}' is not all, a number, or zone=NAME")),
         }
     }
 }
@@ -120,21 +123,39 @@ impl Commander {
     }
 
     /// Has each of `members` get all of `tasks`, and tells `done` of each that has them.
-    pub async fn fetch(&self, members: Vec<Member>, tasks: &[(TaskId, u64)], done: impl Fn()) -> Report {
-        let commands: Vec<Command> =
-            tasks.iter().map(|(task, length)| Command::Fetch { task: *task, length: *length }).collect();
+    pub async fn fetch(
+        &self,
+        members: Vec<Member>,
+        tasks: &[(TaskId, u64)],
+        done: impl Fn(),
+    ) -> Report {
+        let commands: Vec<Command> = tasks
+            .iter()
+            .map(|(task, length)| Command::Fetch {
+                task: *task,
+                length: *length,
+            })
+            .collect();
         self.each(members, &commands, done).await
     }
 
     /// Has all other members forget `task`.
     pub async fn remove(&self, task: TaskId) -> Report {
-        self.each(self.others(&Nodes::All, &task), &[Command::Remove { task }], || {}).await
+        self.each(
+            self.others(&Nodes::All, &task),
+            &[Command::Remove { task }],
+            || {},
+        )
+        .await
     }
 
     async fn each(&self, members: Vec<Member>, commands: &[Command], done: impl Fn()) -> Report {
         let mut report = Report::default();
         // Collected first: a stream of borrowing closures is not Send.
-        let acts: Vec<_> = members.into_iter().map(|member| self.give_all(member, commands)).collect();
+        let acts: Vec<_> = members
+            .into_iter()
+            .map(|member| self.give_all(member, commands))
+            .collect();
         let mut acts = stream::iter(acts).buffer_unordered(MEMBERS_AT_ONCE);
         while let Some((member, reply)) = acts.next().await {
             if reply == Some(CommandReply::Done) {
@@ -146,8 +167,15 @@ impl Commander {
     }
 
     /// Gives a member some commands; tells how it went, or the first thing that went another way; see [`Self::give`].
-    async fn give_all(&self, member: Member, commands: &[Command]) -> (SocketAddr, Option<CommandReply>) {
-        let acts: Vec<_> = commands.iter().map(|command| self.give(member, *command)).collect();
+    async fn give_all(
+        &self,
+        member: Member,
+        commands: &[Command],
+    ) -> (SocketAddr, Option<CommandReply>) {
+        let acts: Vec<_> = commands
+            .iter()
+            .map(|command| self.give(member, *command))
+            .collect();
         let mut acts = stream::iter(acts).buffer_unordered(TASKS_AT_ONCE);
         while let Some(reply) = acts.next().await {
             if reply != Some(CommandReply::Done) {
@@ -160,7 +188,13 @@ impl Commander {
     /// Gives a member a command. None if it does not know what that is: it ends the stream without a word then.
     async fn give(&self, member: Member, command: Command) -> Option<CommandReply> {
         let exchange = async {
-            let mut stream = self.transport.open(Peer { id: member.id, addr: member.peer }).await?;
+            let mut stream = self
+                .transport
+                .open(Peer {
+                    id: member.id,
+                    addr: member.peer,
+                })
+                .await?;
             stream.send(&Open::Command(command)).await?;
             let mut last = None;
             // A connection that is dead ends this.
@@ -180,12 +214,19 @@ impl Commander {
 }
 
 fn others(members: &BTreeMap<NodeId, Member>, nodes: &Nodes, task: &TaskId) -> Vec<Member> {
-    let ranked = rendezvous::order(task, members.values().map(|member| (member.id, member.role)));
-    let ranked = ranked.into_iter().filter_map(|id| members.get(&id).copied());
+    let ranked = rendezvous::order(
+        task,
+        members.values().map(|member| (member.id, member.role)),
+    );
+    let ranked = ranked
+        .into_iter()
+        .filter_map(|id| members.get(&id).copied());
     match nodes {
         Nodes::All => ranked.collect(),
         Nodes::Some(count) => ranked.take(count.get() - 1).collect(),
-        Nodes::Zone(zone) => ranked.filter(|member| member.zone == zone_number(zone)).collect(),
+        Nodes::Zone(zone) => ranked
+            .filter(|member| member.zone == zone_number(zone))
+            .collect(),
     }
 }
 
@@ -249,20 +290,43 @@ mod tests {
     fn members_are_chosen_as_they_are_named() {
         let member = |last: u8| {
             let address = SocketAddr::from(([10, 0, 0, last], 1));
-            let zone = if last.is_multiple_of(2) { zone_number("even") } else { 0 };
+            let zone = if last.is_multiple_of(2) {
+                zone_number("even")
+            } else {
+                0
+            };
             let id = NodeId::from_bytes([last; 16]);
-            (id, Member { id, gossip: address, peer: address, epoch: 1, role: Role::Node, zone })
+            (
+                id,
+                Member {
+                    id,
+                    gossip: address,
+                    peer: address,
+                    epoch: 1,
+                    role: Role::Node,
+                    zone,
+                },
+            )
         };
-        let (members, task) = ((1..=6).map(member).collect(), TaskId::blob(Digest::Sha256([7; 32])));
+        let (members, task) = (
+            (1..=6).map(member).collect(),
+            TaskId::blob(Digest::Sha256([7; 32])),
+        );
         let chosen = |text: &str| others(&members, &text.parse().unwrap(), &task);
         assert_eq!(chosen("all").len(), 6);
         assert_eq!(chosen("1").len(), 0, "the asked one is it");
         assert_eq!(chosen("4"), chosen("all")[..3]);
         assert_eq!(chosen("100").len(), 6);
-        assert!(chosen("zone=even").len() == 3 && chosen("zone=even").iter().all(|member| member.zone != 0));
+        assert!(
+            chosen("zone=even").len() == 3
+                && chosen("zone=even").iter().all(|member| member.zone != 0)
+        );
         assert!(chosen("zone=odd").is_empty());
         for wrong in ["", "0", "-1", "zone=", "some"] {
-            assert!(wrong.parse::<Nodes>().unwrap_err().contains("zone=NAME"), "{wrong}");
+            assert!(
+                wrong.parse::<Nodes>().unwrap_err().contains("zone=NAME"),
+                "{wrong}"
+            );
         }
     }
 
@@ -279,17 +343,29 @@ mod tests {
     fn member(seed: u8, mode: Mode) -> (Transport, Member) {
         let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
         let key = NodeKey::new(&keys, &[seed; 32], 1).unwrap();
-        let transport = Transport::bind(([127, 0, 0, 1], 0).into(), mode, keys, &key, Arc::default()).unwrap();
+        let transport =
+            Transport::bind(([127, 0, 0, 1], 0).into(), mode, keys, &key, Arc::default()).unwrap();
         let address = transport.local_addr();
-        let member = Member { id: key.id(), gossip: address, peer: address, epoch: 1, role: Role::Node, zone: 0 };
+        let member = Member {
+            id: key.id(),
+            gossip: address,
+            peer: address,
+            epoch: 1,
+            role: Role::Node,
+            zone: 0,
+        };
         (transport, member)
     }
 
     #[tokio::test]
     async fn a_member_of_an_earlier_release_is_told_from_one_that_fails() {
         for mode in [Mode::Quic, Mode::Tcp] {
-            let ((own, me), (old, then), (new, now)) = (member(1, mode), member(2, mode), member(3, mode));
-            let roster = Roster { me, members: BTreeMap::new() };
+            let ((own, me), (old, then), (new, now)) =
+                (member(1, mode), member(2, mode), member(3, mode));
+            let roster = Roster {
+                me,
+                members: BTreeMap::new(),
+            };
             let commander = Commander::new(own, watch::channel(Arc::new(roster)).1);
             let answer_then = async {
                 let mut stream = old.accept().await.unwrap().stream;
@@ -310,7 +386,11 @@ mod tests {
                 () = answer_then => unreachable!(),
                 () = answer_now => unreachable!(),
             };
-            assert_eq!((report.failed.len(), report.earlier), (2, vec![then.peer]), "{mode:?}");
+            assert_eq!(
+                (report.failed.len(), report.earlier),
+                (2, vec![then.peer]),
+                "{mode:?}"
+            );
         }
     }
 }

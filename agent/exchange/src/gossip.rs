@@ -124,7 +124,10 @@ impl Gossip {
         if settings.advertise.is_unspecified() || settings.advertise.is_multicast() {
             return Err(GossipError::Advertise(settings.advertise));
         }
-        let bind_error = |source| GossipError::Bind { address: settings.listen, source };
+        let bind_error = |source| GossipError::Bind {
+            address: settings.listen,
+            source,
+        };
         let socket = Socket::bind(settings.listen).map_err(bind_error)?;
         let local = socket.local_addr().map_err(bind_error)?;
         let me = Member {
@@ -161,7 +164,17 @@ impl Gossip {
             metrics: metrics.clone(),
         });
         let task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(driver.run()))));
-        Ok(Self { local, wishes, roster, holdings, news, metrics, seeds, alone_since, task })
+        Ok(Self {
+            local,
+            wishes,
+            roster,
+            holdings,
+            news,
+            metrics,
+            seeds,
+            alone_since,
+            task,
+        })
     }
 
     /// Where the socket listens.
@@ -206,7 +219,11 @@ impl Gossip {
     /// Which other live members have, or are getting, `task`, with how many quarters of it: 0 is a start, 4 is all.
     #[must_use]
     pub fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
-        let mut holders = self.holdings.read().unwrap_or_else(PoisonError::into_inner).holders(task);
+        let mut holders = self
+            .holdings
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .holders(task);
         let roster = self.roster.borrow();
         holders.retain(|(node, _)| roster.members.contains_key(node));
         holders
@@ -218,8 +235,12 @@ impl Gossip {
         let holdings = self.holdings.read().unwrap_or_else(PoisonError::into_inner);
         let roster = self.roster.borrow();
         let address = |(node, quarters)| Some((roster.members.get(&node)?.peer, quarters));
-        let tasks = holdings.tasks().map(|(task, holders)| (task, holders.into_iter().filter_map(address).collect()));
-        tasks.filter(|(_, holders): &(TaskId, BTreeMap<_, _>)| !holders.is_empty()).collect()
+        let tasks = holdings
+            .tasks()
+            .map(|(task, holders)| (task, holders.into_iter().filter_map(address).collect()));
+        tasks
+            .filter(|(_, holders): &(TaskId, BTreeMap<_, _>)| !holders.is_empty())
+            .collect()
     }
 
     /// Where the home of `task` and its stand-bys answer, best first, going by nothing but who is alive.
@@ -228,19 +249,29 @@ impl Gossip {
         let roster = self.roster.borrow();
         let members = || std::iter::once(&roster.me).chain(roster.members.values());
         let order = rendezvous::order(task, members().map(|member| (member.id, member.role)));
-        let addresses = order.into_iter().filter_map(|id| members().find(|member| member.id == id));
-        addresses.take(rendezvous::HOMES).map(|member| member.peer).collect()
+        let addresses = order
+            .into_iter()
+            .filter_map(|id| members().find(|member| member.id == id));
+        addresses
+            .take(rendezvous::HOMES)
+            .map(|member| member.peer)
+            .collect()
     }
 
     /// How `task` is cut, if anybody said so.
     #[must_use]
     pub fn geometry(&self, task: &TaskId) -> Option<Geometry> {
-        self.holdings.read().unwrap_or_else(PoisonError::into_inner).geometry(task)
+        self.holdings
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .geometry(task)
     }
 
     /// Tells the others that this node goes and closes the socket; takes at most a second. Once is enough.
     pub async fn leave(&self) {
-        let Some(mut task) = self.task.lock().await.take() else { return };
+        let Some(mut task) = self.task.lock().await.take() else {
+            return;
+        };
         let farewell = async {
             if self.wishes.send(Wish::Leave).await.is_ok()
                 && let Err(error) = (&mut task).await

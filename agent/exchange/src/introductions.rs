@@ -46,13 +46,23 @@ impl Introductions {
         name: String,
         zone: Arc<OnceLock<String>>,
     ) -> Self {
-        Self { name, zone, transport, roster, asked: Mutex::default(), asking: tokio::sync::Mutex::default() }
+        Self {
+            name,
+            zone,
+            transport,
+            roster,
+            asked: Mutex::default(),
+            asking: tokio::sync::Mutex::default(),
+        }
     }
 
     /// This node's own.
     #[must_use]
     pub fn own(&self) -> Introduction {
-        Introduction { name: self.name.clone(), zone: self.zone.get().cloned().unwrap_or_default() }
+        Introduction {
+            name: self.name.clone(),
+            zone: self.zone.get().cloned().unwrap_or_default(),
+        }
     }
 
     /// What a member has said, or this node would say.
@@ -71,8 +81,15 @@ impl Introductions {
 
     async fn ask_all(&self) {
         let _asking = self.asking.lock().await;
-        let asks: Vec<_> = self.unknown().into_iter().map(|member| self.ask_one(member)).collect();
-        stream::iter(asks).buffer_unordered(MEMBERS_AT_ONCE).collect::<()>().await;
+        let asks: Vec<_> = self
+            .unknown()
+            .into_iter()
+            .map(|member| self.ask_one(member))
+            .collect();
+        stream::iter(asks)
+            .buffer_unordered(MEMBERS_AT_ONCE)
+            .collect::<()>()
+            .await;
     }
 
     fn unknown(&self) -> Vec<Member> {
@@ -81,13 +98,24 @@ impl Introductions {
         asked.retain(|node, (since, said)| {
             roster.members.contains_key(node) && (said.is_some() || since.elapsed() < AGAIN)
         });
-        roster.members.values().filter(|member| !asked.contains_key(&member.id)).copied().collect()
+        roster
+            .members
+            .values()
+            .filter(|member| !asked.contains_key(&member.id))
+            .copied()
+            .collect()
     }
 
     async fn ask_one(&self, member: Member) {
         lock(&self.asked).insert(member.id, (Instant::now(), None));
         let exchange = async {
-            let mut stream = self.transport.open(Peer { id: member.id, addr: member.peer }).await?;
+            let mut stream = self
+                .transport
+                .open(Peer {
+                    id: member.id,
+                    addr: member.peer,
+                })
+                .await?;
             stream.send_last(&Open::Introduce).await?;
             stream.receive::<Introduction>().await
         };

@@ -94,7 +94,11 @@ async fn answer(mut stream: Stream) -> Result<Turn, PeerError> {
     loop {
         match stream.receive::<TurnReply>().await? {
             Some(TurnReply::Turn { ticket, rather }) => {
-                return Ok(Turn { ticket, rather: rather.0, line: Line(stream) });
+                return Ok(Turn {
+                    ticket,
+                    rather: rather.0,
+                    line: Line(stream),
+                });
             }
             Some(TurnReply::Busy) => return Err(PeerError::Busy),
             Some(TurnReply::NotHeld) => return Err(PeerError::NotHeld),
@@ -120,7 +124,11 @@ pub async fn piece(
 ) -> Result<(PieceProof, Hashed, Way), PeerError> {
     let mut stream = transport.open_bulk(peer).await?;
     let way = stream.way();
-    let open = Open::Piece { task, piece, ticket };
+    let open = Open::Piece {
+        task,
+        piece,
+        ticket,
+    };
     match way {
         // The end of this direction, said when the piece is here, takes the acknowledgement of it along.
         Way::Quic => stream.send(&open).await?,
@@ -138,7 +146,8 @@ pub async fn piece(
             None => return Err(PeerError::Wrong("no answer")),
         }
     };
-    verify_piece(keys, &task, &geometry, piece, &proof).map_err(|_| PeerError::Wrong("nobody vouches for it"))?;
+    verify_piece(keys, &task, &geometry, piece, &proof)
+        .map_err(|_| PeerError::Wrong("nobody vouches for it"))?;
     let bytes = stream.receive_bytes(expected as usize).await?;
     // Lets the other side know at once that all of it has come.
     drop(stream);
@@ -154,12 +163,18 @@ pub async fn piece(
 ///
 /// # Errors
 /// [`PeerError::Declined`], [`PeerError::Unreachable`], or [`PeerError::Wrong`] if the peer talks about something else.
-pub async fn session(transport: &Transport, peer: Peer, offer: Offer) -> Result<(Sender, Receiver, Offer), PeerError> {
+pub async fn session(
+    transport: &Transport,
+    peer: Peer,
+    offer: Offer,
+) -> Result<(Sender, Receiver, Offer), PeerError> {
     let task = offer.task;
     let (mut sender, mut receiver) = transport.open(peer).await?.split();
     sender.send(&Open::Session(offer)).await?;
     match receiver.receive::<SessionFrame>().await {
-        Ok(Some(SessionFrame::Offer(theirs))) if theirs.task == task => Ok((sender, receiver, theirs)),
+        Ok(Some(SessionFrame::Offer(theirs))) if theirs.task == task => {
+            Ok((sender, receiver, theirs))
+        }
         Ok(Some(_)) => Err(PeerError::Wrong("not an offer for this task")),
         Ok(None) | Err(NetError::Abandoned) => Err(PeerError::Declined),
         Err(error) => Err(error.into()),

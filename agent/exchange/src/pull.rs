@@ -81,7 +81,8 @@ pub struct Client {
 impl PartialEq for Client {
     fn eq(&self, other: &Self) -> bool {
         let who = |client: &Self| client.credential;
-        (&self.registry, &self.repository, who(self)) == (&other.registry, &other.repository, who(other))
+        (&self.registry, &self.repository, who(self))
+            == (&other.registry, &other.repository, who(other))
     }
 }
 
@@ -102,7 +103,12 @@ impl Client {
     #[must_use]
     pub fn new(registry: &str, repository: &str, headers: &HeaderMap) -> Self {
         let (registry, repository) = (registry.to_owned(), repository.to_owned());
-        Self { registry, repository, credential: Credential::of(headers), headers: headers.clone() }
+        Self {
+            registry,
+            repository,
+            credential: Credential::of(headers),
+            headers: headers.clone(),
+        }
     }
 }
 
@@ -153,7 +159,11 @@ pub enum PullError {
 impl From<OriginError> for PullError {
     fn from(error: OriginError) -> Self {
         let reason = error.to_string();
-        if error.is_for_client() { Self::Unsuited { reason } } else { Self::Unavailable { reason } }
+        if error.is_for_client() {
+            Self::Unsuited { reason }
+        } else {
+            Self::Unavailable { reason }
+        }
     }
 }
 
@@ -161,8 +171,12 @@ impl From<StoreError> for PullError {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Poisoned => Self::Poisoned,
-            StoreError::Full { .. } => Self::Full { reason: error.to_string() },
-            error => Self::Store { reason: error.to_string() },
+            StoreError::Full { .. } => Self::Full {
+                reason: error.to_string(),
+            },
+            error => Self::Store {
+                reason: error.to_string(),
+            },
         }
     }
 }

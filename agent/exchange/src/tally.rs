@@ -37,6 +37,10 @@ impl Tally {
     /// What came from whom so far; all but peers are counted by the metrics.
     pub fn read(&self, registry_bytes: u64, passed_bytes: u64) -> Sources {
         let peers = lock(&self.0).clone();
-        Sources { registry_bytes, passed_bytes, peers }
+        Sources {
+            registry_bytes,
+            passed_bytes,
+            peers,
+        }
     }
 }

@@ -51,8 +51,12 @@ struct Ids {
 impl Ids {
     fn of(task: &TaskId, getter: NodeId) -> Self {
         let mut hash = blake3::Hasher::new_derive_key(CONTEXT);
-        hash.update(getter.as_bytes()).update(task.to_string().as_bytes());
-        let mut ids = Self { trace: [0; 16], pull: [0; 8] };
+        hash.update(getter.as_bytes())
+            .update(task.to_string().as_bytes());
+        let mut ids = Self {
+            trace: [0; 16],
+            pull: [0; 8],
+        };
         let mut bytes = hash.finalize_xof();
         bytes.fill(&mut ids.trace);
         bytes.fill(&mut ids.pull);
@@ -96,11 +100,34 @@ impl Traces {
         self.add(task, getter, || None, work);
     }
 
-    fn add(&self, task: &TaskId, getter: NodeId, id: fn() -> Option<[u8; 8]>, work: impl FnOnce() -> Work) {
-        let Some(place) = self.0.as_ref().and_then(|spans| spans.try_reserve().ok()) else { return };
-        let Work { name, side, took, facts, error } = work();
+    fn add(
+        &self,
+        task: &TaskId,
+        getter: NodeId,
+        id: fn() -> Option<[u8; 8]>,
+        work: impl FnOnce() -> Work,
+    ) {
+        let Some(place) = self.0.as_ref().and_then(|spans| spans.try_reserve().ok()) else {
+            return;
+        };
+        let Work {
+            name,
+            side,
+            took,
+            facts,
+            error,
+        } = work();
         let ended = SystemTime::now();
         let began = ended.checked_sub(took).unwrap_or(ended);
-        place.send(Span { ids: Ids::of(task, getter), step: id(), name, side, began, ended, facts, error });
+        place.send(Span {
+            ids: Ids::of(task, getter),
+            step: id(),
+            name,
+            side,
+            began,
+            ended,
+            facts,
+            error,
+        });
     }
 }

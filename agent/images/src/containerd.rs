@@ -36,9 +36,12 @@ pub(crate) struct ImageRecord {
 /// The images of all namespaces: `k8s.io` has those of Kubernetes, `moby` those of docker.
 pub(crate) async fn images(socket: &Path) -> io::Result<Vec<ImageRecord>> {
     let stream = TokioIo::new(UnixStream::connect(socket).await?);
-    let (mut sender, connection) = handshake(TokioExecutor::new(), stream).await.map_err(io::Error::other)?;
+    let (mut sender, connection) = handshake(TokioExecutor::new(), stream)
+        .await
+        .map_err(io::Error::other)?;
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-    let namespaces: NamespaceList = list(&mut sender, "namespaces.v1.Namespaces", "default").await?;
+    let namespaces: NamespaceList =
+        list(&mut sender, "namespaces.v1.Namespaces", "default").await?;
     let mut records = Vec::new();
     for namespace in namespaces.namespaces {
         let listed: ImageList = list(&mut sender, "images.v1.Images", &namespace.name).await?;
@@ -53,19 +56,32 @@ async fn list<T: Message + Default>(
     service: &str,
     namespace: &str,
 ) -> io::Result<T> {
-    let request = Request::post(format!("http://localhost/containerd.services.{service}/List"))
-        .header(CONTENT_TYPE, "application/grpc")
-        .header(TE, "trailers")
-        .header("containerd-namespace", namespace)
-        .body(Full::new(Bytes::from_static(&[0; PREFIX_BYTES])))
+    let request = Request::post(format!(
+        "http://localhost/containerd.services.{service}/List"
+    ))
+    .header(CONTENT_TYPE, "application/grpc")
+    .header(TE, "trailers")
+    .header("containerd-namespace", namespace)
+    .body(Full::new(Bytes::from_static(&[0; PREFIX_BYTES])))
+    .map_err(io::Error::other)?;
+    let (head, body) = sender
+        .send_request(request)
+        .await
+        .map_err(io::Error::other)?
+        .into_parts();
+    let body = Limited::new(body, ANSWER_BYTES_MAX)
+        .collect()
+        .await
         .map_err(io::Error::other)?;
-    let (head, body) = sender.send_request(request).await.map_err(io::Error::other)?.into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(io::Error::other)?;
     // An answer without a message has its status in the head.
     let status = body.trailers().unwrap_or(&head.headers);
     if status.get("grpc-status").is_none_or(|code| code != "0") {
-        let message = status.get("grpc-message").and_then(|message| message.to_str().ok());
-        return Err(io::Error::other(message.unwrap_or("the answer is not containerd's")));
+        let message = status
+            .get("grpc-message")
+            .and_then(|message| message.to_str().ok());
+        return Err(io::Error::other(
+            message.unwrap_or("the answer is not containerd's"),
+        ));
     }
     T::decode(body.to_bytes().get(PREFIX_BYTES..).unwrap_or_default()).map_err(io::Error::other)
 }
@@ -73,12 +89,17 @@ async fn list<T: Message + Default>(
 /// Leaves out the names that no client can pull, such as the bare image ID that Kubernetes adds.
 fn record(image: ImageMessage) -> Option<ImageRecord> {
     let (target, time) = image.target.zip(image.updated_at)?;
-    let since_epoch = Duration::from_secs(time.seconds).checked_add(Duration::from_nanos(time.nanos.into()))?;
+    let since_epoch =
+        Duration::from_secs(time.seconds).checked_add(Duration::from_nanos(time.nanos.into()))?;
     let manifest = Some(manifest::named(&target.media_type)?);
     Some(ImageRecord {
         name: image.name.parse().ok()?,
         named_at: SystemTime::UNIX_EPOCH.checked_add(since_epoch)?,
-        root: ImagePart { digest: target.digest.parse().ok()?, length: target.size, manifest },
+        root: ImagePart {
+            digest: target.digest.parse().ok()?,
+            length: target.size,
+            manifest,
+        },
     })
 }
 

@@ -21,7 +21,10 @@ pub(crate) struct Content {
 
 impl Content {
     pub(crate) fn new(store: Arc<Store>, runtime_blobs: Option<PathBuf>) -> Self {
-        Self { store, runtime_blobs }
+        Self {
+            store,
+            runtime_blobs,
+        }
     }
 
     /// The parts of all platforms of an image that are whole here, `root` first; `None` if no platform is.
@@ -36,11 +39,15 @@ impl Content {
         let mut seen = BTreeSet::new();
         let mut manifests = VecDeque::from([root]);
         while let Some(part) = manifests.pop_front() {
-            let Some((kind, bytes)) = part.manifest.zip(self.read(part).await) else { continue };
+            let Some((kind, bytes)) = part.manifest.zip(self.read(part).await) else {
+                continue;
+            };
             if matches!(kind, ManifestType::OciIndex | ManifestType::DockerList) {
                 parts.push(part);
-                manifests
-                    .extend(platforms(&bytes).filter(|child| in_repository(child.digest) && seen.insert(child.digest)));
+                manifests.extend(
+                    platforms(&bytes)
+                        .filter(|child| in_repository(child.digest) && seen.insert(child.digest)),
+                );
             } else if let Some(blobs) = self.blobs(kind, &bytes).await {
                 parts.push(part);
                 parts.extend(blobs.into_iter().filter(|blob| seen.insert(blob.digest)));
@@ -49,7 +56,10 @@ impl Content {
                 return None;
             }
         }
-        parts.iter().any(|part| part.manifest.is_none()).then_some(parts)
+        parts
+            .iter()
+            .any(|part| part.manifest.is_none())
+            .then_some(parts)
     }
 
     /// Whether all of these parts are whole here.
@@ -64,9 +74,16 @@ impl Content {
 
     /// The blobs of one platform, if all of them are here.
     async fn blobs(&self, kind: ManifestType, manifest: &[u8]) -> Option<Vec<ImagePart>> {
-        let blobs = Manifest::parse(manifest::media_type(kind), manifest)?.blobs.into_iter();
-        let blobs: Vec<_> =
-            blobs.map(|blob| ImagePart { digest: blob.digest, length: blob.size, manifest: None }).collect();
+        let blobs = Manifest::parse(manifest::media_type(kind), manifest)?
+            .blobs
+            .into_iter();
+        let blobs: Vec<_> = blobs
+            .map(|blob| ImagePart {
+                digest: blob.digest,
+                length: blob.size,
+                manifest: None,
+            })
+            .collect();
         self.has_all(&blobs).await.then_some(blobs)
     }
 
@@ -91,14 +108,17 @@ impl Content {
     fn is_cached(&self, part: ImagePart) -> bool {
         // Files have tasks whose names look like digests, and no image may list them.
         part.task().content() == Some(part.digest)
-            && self
-                .store
-                .look(&part.task())
-                .is_some_and(|(cut, held)| cut.length() == part.length && held.count() == cut.pieces())
+            && self.store.look(&part.task()).is_some_and(|(cut, held)| {
+                cut.length() == part.length && held.count() == cut.pieces()
+            })
     }
 
     async fn runtime_file(&self, part: ImagePart) -> Option<PathBuf> {
-        let path = self.runtime_blobs.as_ref()?.join(part.digest.algorithm()).join(part.digest.hex());
+        let path = self
+            .runtime_blobs
+            .as_ref()?
+            .join(part.digest.algorithm())
+            .join(part.digest.hex());
         let file = tokio::fs::symlink_metadata(&path).await.ok()?;
         (file.is_file() && file.len() == part.length).then_some(path)
     }
@@ -107,10 +127,18 @@ impl Content {
 /// The manifests that an index lists.
 fn platforms(index: &[u8]) -> impl Iterator<Item = ImagePart> + use<> {
     let index: AnyManifest = serde_json::from_slice(index).unwrap_or_default();
-    index.manifests.into_iter().filter(|entry| entry.urls.is_empty()).filter_map(|entry| {
-        let manifest = Some(manifest::named(&entry.media_type?)?);
-        Some(ImagePart { digest: entry.digest.parse().ok()?, length: entry.size, manifest })
-    })
+    index
+        .manifests
+        .into_iter()
+        .filter(|entry| entry.urls.is_empty())
+        .filter_map(|entry| {
+            let manifest = Some(manifest::named(&entry.media_type?)?);
+            Some(ImagePart {
+                digest: entry.digest.parse().ok()?,
+                length: entry.size,
+                manifest,
+            })
+        })
 }
 
 #[cfg(test)]
@@ -138,7 +166,10 @@ mod tests {
             memory_bytes: 0,
             put_off: Duration::ZERO,
         };
-        Content::new(Store::open(settings, Arc::default()).unwrap(), Some(folder.to_owned()))
+        Content::new(
+            Store::open(settings, Arc::default()).unwrap(),
+            Some(folder.to_owned()),
+        )
     }
 
     fn entry(part: ImagePart) -> Value {
@@ -154,16 +185,40 @@ mod tests {
             let text = value.to_string();
             let digest = Digest::Sha256(Sha256::digest(&text).into());
             std::fs::write(file(digest), &text).unwrap();
-            ImagePart { digest, length: text.len() as u64, manifest }
+            ImagePart {
+                digest,
+                length: text.len() as u64,
+                manifest,
+            }
         };
         let layers = ["amd64", "arm64"].map(|name| put(json!(name), None));
-        let [amd, arm] = layers.map(|layer| put(json!({"layers": [entry(layer)]}), Some(ManifestType::OciImage)));
-        let index = put(json!({"manifests": [entry(amd), entry(arm)]}), Some(ManifestType::OciIndex));
+        let [amd, arm] = layers.map(|layer| {
+            put(
+                json!({"layers": [entry(layer)]}),
+                Some(ManifestType::OciImage),
+            )
+        });
+        let index = put(
+            json!({"manifests": [entry(amd), entry(arm)]}),
+            Some(ManifestType::OciIndex),
+        );
 
-        assert_eq!(content.parts(index, |_| true).await.unwrap(), [index, amd, layers[0], arm, layers[1]]);
-        assert_eq!(content.parts(index, |digest| digest == arm.digest).await.unwrap(), [index, arm, layers[1]]);
+        assert_eq!(
+            content.parts(index, |_| true).await.unwrap(),
+            [index, amd, layers[0], arm, layers[1]]
+        );
+        assert_eq!(
+            content
+                .parts(index, |digest| digest == arm.digest)
+                .await
+                .unwrap(),
+            [index, arm, layers[1]]
+        );
         std::fs::remove_file(file(layers[1].digest)).unwrap();
-        assert_eq!(content.parts(index, |_| true).await.unwrap(), [index, amd, layers[0]]);
+        assert_eq!(
+            content.parts(index, |_| true).await.unwrap(),
+            [index, amd, layers[0]]
+        );
         std::fs::remove_file(file(layers[0].digest)).unwrap();
         assert_eq!(content.parts(index, |_| true).await, None);
     }

@@ -34,20 +34,27 @@ impl ImageName {
     #[must_use]
     pub fn of_path(registry: &str, path: &str) -> Option<Self> {
         let (rest, reference) = path.strip_prefix("/v2/")?.rsplit_once('/')?;
-        let repository = rest.strip_suffix("/manifests").or_else(|| rest.strip_suffix("/blobs"))?;
+        let repository = rest
+            .strip_suffix("/manifests")
+            .or_else(|| rest.strip_suffix("/blobs"))?;
         Self::new(registry, repository, reference)
     }
 
     fn new(registry: &str, repository: &str, reference: &str) -> Option<Self> {
         let is_word = |word: &str| {
             !word.trim_matches('.').is_empty()
-                && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+                && word
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
         };
         let is_valid = registry.len() + repository.len() + reference.len() <= NAME_BYTES_MAX
             && repository.split('/').all(is_word)
             && (is_word(reference) || reference.parse::<Digest>().is_ok());
         let registry = registry.parse::<HostPort>().ok()?.in_image_names();
-        is_valid.then(|| Self { repository: format!("{registry}/{repository}"), reference: reference.to_owned() })
+        is_valid.then(|| Self {
+            repository: format!("{registry}/{repository}"),
+            reference: reference.to_owned(),
+        })
     }
 
     /// The registry and the repository: `docker.io/library/alpine`.
@@ -64,7 +71,10 @@ impl ImageName {
 
     /// The name of a digest in the same repository.
     pub(crate) fn with_digest(&self, digest: Digest) -> Self {
-        Self { repository: self.repository.clone(), reference: digest.to_string() }
+        Self {
+            repository: self.repository.clone(),
+            reference: digest.to_string(),
+        }
     }
 }
 
@@ -73,7 +83,10 @@ impl FromStr for ImageName {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let (registry, rest) = text.split_once('/').ok_or(NameError)?;
-        let (repository, reference) = rest.split_once('@').or_else(|| rest.split_once(':')).ok_or(NameError)?;
+        let (repository, reference) = rest
+            .split_once('@')
+            .or_else(|| rest.split_once(':'))
+            .ok_or(NameError)?;
         // A tag before a digest says nothing.
         let repository = repository.split(':').next().unwrap_or(repository);
         Self::new(registry, repository, reference).ok_or(NameError)
@@ -139,7 +152,11 @@ impl Image {
     pub(crate) fn part(&self, name: &ImageName) -> Option<ImagePart> {
         match name.digest() {
             _ if name.repository != self.name.repository => None,
-            Some(digest) => self.parts.iter().find(|part| part.digest == digest).copied(),
+            Some(digest) => self
+                .parts
+                .iter()
+                .find(|part| part.digest == digest)
+                .copied(),
             None => self.root().filter(|_| *name == self.name),
         }
     }
@@ -173,27 +190,57 @@ mod tests {
     fn a_name_has_one_spelling() {
         let digest = Digest::Sha256([7; 32]);
         for (text, name) in [
-            ("registry-1.docker.io/library/a:1".to_owned(), "docker.io/library/a:1".to_owned()),
-            ("R.example:443/a/b:1".to_owned(), "r.example/a/b:1".to_owned()),
+            (
+                "registry-1.docker.io/library/a:1".to_owned(),
+                "docker.io/library/a:1".to_owned(),
+            ),
+            (
+                "R.example:443/a/b:1".to_owned(),
+                "r.example/a/b:1".to_owned(),
+            ),
             ("[fd00::1]/a:1".to_owned(), "[fd00::1]/a:1".to_owned()),
-            (format!("r.example:5000/a:1@{digest}"), format!("r.example:5000/a@{digest}")),
+            (
+                format!("r.example:5000/a:1@{digest}"),
+                format!("r.example:5000/a@{digest}"),
+            ),
         ] {
             assert_eq!(text.parse::<ImageName>().unwrap().to_string(), name);
         }
         let long = format!("r/{}:1", "a".repeat(NAME_BYTES_MAX));
-        for wrong in ["", "a:1", "r/a", "r/a:", "r/a/../b:1", "r//a:1", "r/a:1\n", &digest.to_string(), &long] {
+        for wrong in [
+            "",
+            "a:1",
+            "r/a",
+            "r/a:",
+            "r/a/../b:1",
+            "r//a:1",
+            "r/a:1\n",
+            &digest.to_string(),
+            &long,
+        ] {
             assert_eq!(wrong.parse::<ImageName>(), Err(NameError), "{wrong}");
         }
     }
 
     #[test]
     fn a_digest_counts_in_its_own_repository_only() {
-        let parts = [1, 2].map(|byte| ImagePart { digest: Digest::Sha256([byte; 32]), length: 1, manifest: None });
-        let image = Image { name: "r/a:1".parse().unwrap(), named_at: SystemTime::UNIX_EPOCH, parts: parts.into() };
+        let parts = [1, 2].map(|byte| ImagePart {
+            digest: Digest::Sha256([byte; 32]),
+            length: 1,
+            manifest: None,
+        });
+        let image = Image {
+            name: "r/a:1".parse().unwrap(),
+            named_at: SystemTime::UNIX_EPOCH,
+            parts: parts.into(),
+        };
         let part = |path: &str| image.part(&ImageName::of_path("r", path).unwrap());
         assert_eq!(part("/v2/a/manifests/1"), Some(parts[0]));
         assert_eq!(part("/v2/a/manifests/2"), None);
-        assert_eq!(part(&format!("/v2/a/blobs/{}", parts[1].digest)), Some(parts[1]));
+        assert_eq!(
+            part(&format!("/v2/a/blobs/{}", parts[1].digest)),
+            Some(parts[1])
+        );
         assert_eq!(part(&format!("/v2/b/blobs/{}", parts[1].digest)), None);
     }
 }

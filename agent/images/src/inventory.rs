@@ -47,7 +47,14 @@ impl Inventory {
     }
 
     pub(crate) fn note_pulled(&self, name: ImageName, root: ImagePart) {
-        lock(&self.pulled).put(name.clone(), ImageRecord { name, named_at: SystemTime::now(), root });
+        lock(&self.pulled).put(
+            name.clone(),
+            ImageRecord {
+                name,
+                named_at: SystemTime::now(),
+                root,
+            },
+        );
     }
 
     /// Notes an image that a client pulls from other nodes. That does not make its name any younger.
@@ -56,8 +63,18 @@ impl Inventory {
         let by_digest = manifests.map(|part| (image.name.with_digest(part.digest), *part));
         let mut pulled = lock(&self.pulled);
         for (name, root) in by_digest.chain(image.root().map(|root| (image.name.clone(), root))) {
-            if pulled.peek(&name).is_none_or(|known| known.named_at < image.named_at) {
-                pulled.put(name.clone(), ImageRecord { name, named_at: image.named_at, root });
+            if pulled
+                .peek(&name)
+                .is_none_or(|known| known.named_at < image.named_at)
+            {
+                pulled.put(
+                    name.clone(),
+                    ImageRecord {
+                        name,
+                        named_at: image.named_at,
+                        root,
+                    },
+                );
             }
         }
     }
@@ -74,7 +91,9 @@ impl Inventory {
     /// The latest image that has this tag, or a part with this digest.
     pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
         let by_digest = name.digest().is_some();
-        let images = self.images(|known| known == name || by_digest && known.repository() == name.repository()).await;
+        let images = self
+            .images(|known| known == name || by_digest && known.repository() == name.repository())
+            .await;
         images.into_iter().find(|image| image.part(name).is_some())
     }
 
@@ -85,7 +104,9 @@ impl Inventory {
             Some(ImageSummary {
                 digest: image.root()?.digest,
                 bytes: image.parts.iter().map(|part| part.length).sum(),
-                is_kept: kept.iter().any(|kept| kept.name == image.name && kept.root() == image.root()),
+                is_kept: kept
+                    .iter()
+                    .any(|kept| kept.name == image.name && kept.root() == image.root()),
                 name: image.name,
             })
         };
@@ -98,7 +119,11 @@ impl Inventory {
         let mut taken = BTreeSet::new();
         for image in &images {
             let manifests = image.parts.iter().filter(|part| part.manifest.is_some());
-            taken.extend(manifests.map(|part| image.name.with_digest(part.digest)).filter(|name| *name != image.name));
+            taken.extend(
+                manifests
+                    .map(|part| image.name.with_digest(part.digest))
+                    .filter(|name| *name != image.name),
+            );
         }
         images.retain(|image| taken.insert(image.name.clone()));
         images
@@ -106,18 +131,41 @@ impl Inventory {
 
     /// The wanted images that are whole here, the latest first. A name may come more than once.
     pub(crate) async fn images(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<Image> {
-        let mut records: Vec<_> =
-            self.runtime_records(&wanted).await.into_iter().map(|record| (record, true)).collect();
-        let pulled = |(name, record): (&ImageName, &ImageRecord)| wanted(name).then(|| (record.clone(), false));
+        let mut records: Vec<_> = self
+            .runtime_records(&wanted)
+            .await
+            .into_iter()
+            .map(|record| (record, true))
+            .collect();
+        let pulled = |(name, record): (&ImageName, &ImageRecord)| {
+            wanted(name).then(|| (record.clone(), false))
+        };
         records.extend(lock(&self.pulled).iter().filter_map(pulled));
         let mut images = Vec::new();
-        for (ImageRecord { name, named_at, root }, in_runtime) in records {
-            let in_repository = |digest| in_runtime || lock(&self.pulled).contains(&name.with_digest(digest));
+        for (
+            ImageRecord {
+                name,
+                named_at,
+                root,
+            },
+            in_runtime,
+        ) in records
+        {
+            let in_repository =
+                |digest| in_runtime || lock(&self.pulled).contains(&name.with_digest(digest));
             if let Some(parts) = self.content.parts(root, in_repository).await {
-                images.push(Image { name, named_at, parts });
+                images.push(Image {
+                    name,
+                    named_at,
+                    parts,
+                });
             }
         }
-        let kept: Vec<Image> = lock(&self.kept).iter().filter(|image| wanted(&image.name)).cloned().collect();
+        let kept: Vec<Image> = lock(&self.kept)
+            .iter()
+            .filter(|image| wanted(&image.name))
+            .cloned()
+            .collect();
         for image in kept {
             if self.content.has_all(&image.parts).await {
                 images.push(image);
@@ -128,11 +176,14 @@ impl Inventory {
     }
 
     async fn runtime_records(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<ImageRecord> {
-        let Some(socket) = &self.socket else { return Vec::new() };
+        let Some(socket) = &self.socket else {
+            return Vec::new();
+        };
         let (asked, records) = &mut *self.runtime.lock().await;
         if asked.is_none_or(|asked| asked.elapsed() >= RUNTIME_INTERVAL) {
-            let answer =
-                timeout(RUNTIME_INTERVAL, containerd::images(socket)).await.unwrap_or_else(|late| Err(late.into()));
+            let answer = timeout(RUNTIME_INTERVAL, containerd::images(socket))
+                .await
+                .unwrap_or_else(|late| Err(late.into()));
             *asked = Some(Instant::now());
             let problem = answer.map(|listed| *records = listed).err().map(|error| {
                 format!(
@@ -146,6 +197,10 @@ impl Inventory {
                 tracing::warn!("{problem}");
             }
         }
-        records.iter().filter(|record| wanted(&record.name)).cloned().collect()
+        records
+            .iter()
+            .filter(|record| wanted(&record.name))
+            .cloned()
+            .collect()
     }
 }

@@ -46,7 +46,9 @@ const FETCH_ATTEMPTS: usize = 10;
 #[derive(Debug, thiserror::Error)]
 pub enum KeepError {
     /// The image is not whole on this node. Nothing is kept.
-    #[error("{0} cannot be kept: it has to fit into this node's cache, and `registries` has to name its registry")]
+    #[error(
+        "{0} cannot be kept: it has to fit into this node's cache, and `registries` has to name its registry"
+    )]
     NotHere(ImageName),
     /// Some nodes keep it, and go on looking for more.
     #[error(
@@ -62,7 +64,9 @@ pub enum KeepError {
         copies: u8,
     },
     /// A later order is in force.
-    #[error("a later order for {0} is in force; if nobody gave one, compare the clocks of the nodes")]
+    #[error(
+        "a later order for {0} is in force; if nobody gave one, compare the clocks of the nodes"
+    )]
     Superseded(ImageName),
 }
 
@@ -110,19 +114,40 @@ impl Keeper {
     }
 
     pub(crate) async fn keep(&self, name: &ImageName, copies: u8) -> Result<(), KeepError> {
-        let image = self.inventory.images(|known| known == name).await.into_iter().next();
-        let image = image.ok_or_else(|| KeepError::NotHere(name.clone()))?;
-        self.place(&KeepOrder { image: Image { named_at: SystemTime::now(), ..image }, copies, is_by_rule: false })
+        let image = self
+            .inventory
+            .images(|known| known == name)
             .await
+            .into_iter()
+            .next();
+        let image = image.ok_or_else(|| KeepError::NotHere(name.clone()))?;
+        self.place(&KeepOrder {
+            image: Image {
+                named_at: SystemTime::now(),
+                ..image
+            },
+            copies,
+            is_by_rule: false,
+        })
+        .await
     }
 
     /// Tells all members. A keeper that misses it learns of it when it next has its order confirmed.
     pub(crate) async fn release(&self, name: &ImageName) {
-        let image = Image { name: name.clone(), named_at: SystemTime::now(), parts: Vec::new() };
-        let order = KeepOrder { image, copies: 0, is_by_rule: false };
+        let image = Image {
+            name: name.clone(),
+            named_at: SystemTime::now(),
+            parts: Vec::new(),
+        };
+        let order = KeepOrder {
+            image,
+            copies: 0,
+            is_by_rule: false,
+        };
         tokio::join!(
             self.obey(order.clone()),
-            self.members.ask_all(times::STALE, |member| self.members.keep(member, &order))
+            self.members
+                .ask_all(times::STALE, |member| self.members.keep(member, &order))
         );
     }
 
@@ -137,7 +162,11 @@ impl Keeper {
             let is_round = roster != confirmed.1 || confirmed.0.elapsed() >= CONFIRM_EVERY;
             if is_round {
                 confirmed = (Instant::now(), roster);
-                orders.extend(unplaced.drain(..).filter(|order| offered.contains(&identity(&order.image))));
+                orders.extend(
+                    unplaced
+                        .drain(..)
+                        .filter(|order| offered.contains(&identity(&order.image))),
+                );
             }
             let mut problem = None;
             for order in orders {
@@ -156,11 +185,24 @@ impl Keeper {
     }
 
     /// Orders for the images of this node that a rule wants kept, and that are not among `offered` yet.
-    async fn new_orders(&self, offered: &mut BTreeSet<(ImageName, Option<Digest>)>) -> Vec<KeepOrder> {
-        let images = self.inventory.distinct_images(|name| self.copies_by_rule(name) > 0).await;
+    async fn new_orders(
+        &self,
+        offered: &mut BTreeSet<(ImageName, Option<Digest>)>,
+    ) -> Vec<KeepOrder> {
+        let images = self
+            .inventory
+            .distinct_images(|name| self.copies_by_rule(name) > 0)
+            .await;
         let before = std::mem::replace(offered, images.iter().map(identity).collect());
-        let new = images.into_iter().filter(|image| !before.contains(&identity(image)));
-        new.map(|image| KeepOrder { copies: self.copies_by_rule(&image.name), image, is_by_rule: true }).collect()
+        let new = images
+            .into_iter()
+            .filter(|image| !before.contains(&identity(image)));
+        new.map(|image| KeepOrder {
+            copies: self.copies_by_rule(&image.name),
+            image,
+            is_by_rule: true,
+        })
+        .collect()
     }
 
     /// Places the orders that this node holds again; returns one that lacks nodes.
@@ -179,19 +221,31 @@ impl Keeper {
     async fn place(&self, order: &KeepOrder) -> Result<(), KeepError> {
         let name = order.image.name.clone();
         let copies = usize::from(order.copies);
-        let mut candidates = self.candidates(&name).into_iter().take(copies + REFUSALS_MAX);
+        let mut candidates = self
+            .candidates(&name)
+            .into_iter()
+            .take(copies + REFUSALS_MAX);
         let mut keepers = Vec::new();
         while keepers.len() < copies {
             let asked: Vec<_> = candidates.by_ref().take(copies - keepers.len()).collect();
             if asked.is_empty() {
-                return Err(KeepError::TooFewNodes { name, kept: keepers.len(), copies: order.copies });
+                return Err(KeepError::TooFewNodes {
+                    name,
+                    kept: keepers.len(),
+                    copies: order.copies,
+                });
             }
             let replies = join_all(asked.iter().map(|node| self.give(*node, order))).await;
             if replies.contains(&KeepReply::Superseded) {
                 self.drop_order(order).await;
                 return Err(KeepError::Superseded(name));
             }
-            keepers.extend(asked.into_iter().zip(replies).filter(|(_, reply)| *reply == KeepReply::Done));
+            keepers.extend(
+                asked
+                    .into_iter()
+                    .zip(replies)
+                    .filter(|(_, reply)| *reply == KeepReply::Done),
+            );
         }
         if keepers.iter().all(|(node, _)| node.is_some()) {
             self.drop_order(order).await;
@@ -201,14 +255,26 @@ impl Keeper {
 
     /// The nodes in rank; `None` is this node.
     fn candidates(&self, name: &ImageName) -> Vec<Option<Member>> {
-        let Some(roster) = self.members.roster() else { return vec![None] };
-        let ranked = placement::rank(name.repository(), roster.members.values().copied().chain([roster.me]));
-        ranked.into_iter().map(|member| (member != roster.me).then_some(member)).collect()
+        let Some(roster) = self.members.roster() else {
+            return vec![None];
+        };
+        let ranked = placement::rank(
+            name.repository(),
+            roster.members.values().copied().chain([roster.me]),
+        );
+        ranked
+            .into_iter()
+            .map(|member| (member != roster.me).then_some(member))
+            .collect()
     }
 
     async fn give(&self, node: Option<Member>, order: &KeepOrder) -> KeepReply {
         match node {
-            Some(member) => self.members.keep(member, order).await.unwrap_or(KeepReply::Failed),
+            Some(member) => self
+                .members
+                .keep(member, order)
+                .await
+                .unwrap_or(KeepReply::Failed),
             None => self.obey(order.clone()).await,
         }
     }
@@ -226,11 +292,18 @@ impl Keeper {
             return reply;
         }
         let blobs = next.blobs();
-        let bytes = blobs.values().fold(0, |sum: u64, length| sum.saturating_add(*length));
+        let bytes = blobs
+            .values()
+            .fold(0, |sum: u64, length| sum.saturating_add(*length));
         if order.copies > 0 && !self.store.may_pin(bytes) {
             return KeepReply::Failed;
         }
-        self.store.pin(blobs.into_keys().chain(ledger.blobs().into_keys()).collect());
+        self.store.pin(
+            blobs
+                .into_keys()
+                .chain(ledger.blobs().into_keys())
+                .collect(),
+        );
         for part in &order.image.parts {
             if !self.fetch(*part).await {
                 tracing::warn!(image = %order.image.name, blob = %part.digest, "an image is not kept here: a blob did not come");
@@ -244,7 +317,12 @@ impl Keeper {
 
     async fn fetch(&self, part: ImagePart) -> bool {
         for _ in 0..FETCH_ATTEMPTS {
-            if self.flights.fetch_from_peers(part.task(), part.length).await == Ok(true) {
+            if self
+                .flights
+                .fetch_from_peers(part.task(), part.length)
+                .await
+                == Ok(true)
+            {
                 // The runtimes of all nodes may delete an image at the same moment.
                 return self.store.copy_borrowed(&part.task()).await.is_ok();
             }

@@ -94,7 +94,9 @@ impl Images {
         let image = self.search.find(name).await?;
         let root = image.root()?.digest;
         self.flights.names().name(root, &image.name.to_string());
-        self.flights.names().list(root, image.parts.iter().map(|part| part.digest));
+        self.flights
+            .names()
+            .list(root, image.parts.iter().map(|part| part.digest));
         image.part(name)
     }
 
@@ -111,10 +113,14 @@ impl Images {
     pub async fn open(&self, part: ImagePart, range: Range<u64>) -> Result<BlobStream, PullError> {
         let deadline = Instant::now() + OFFER_PATIENCE;
         loop {
-            let mut bytes = self.flights.open_from_peers(part.task(), part.length, range.clone()).await?;
+            let mut bytes = self
+                .flights
+                .open_from_peers(part.task(), part.length, range.clone())
+                .await?;
             match bytes.next().await {
-                Some(Err(PullError::Unavailable { .. } | PullError::Refused | PullError::Resting))
-                    if Instant::now() < deadline => {}
+                Some(Err(
+                    PullError::Unavailable { .. } | PullError::Refused | PullError::Resting,
+                )) if Instant::now() < deadline => {}
                 Some(Err(error)) => return Err(error),
                 first => return Ok(stream::iter(first).chain(bytes).boxed()),
             }
@@ -155,13 +161,23 @@ impl Images {
     /// Answers the request of another member.
     pub fn serve(self: Arc<Self>, mut stream: Stream) -> BoxFuture<'static, Result<(), NetError>> {
         Box::pin(async move {
-            let Ok(request) = timeout(times::TIMEOUT, stream.receive()).await else { return Ok(()) };
+            let Ok(request) = timeout(times::TIMEOUT, stream.receive()).await else {
+                return Ok(());
+            };
             match request? {
                 None => Ok(()),
-                Some(ImageRequest::Has(name)) => stream.send_last(&self.inventory.find(&name).await).await,
-                Some(ImageRequest::Find(name)) => stream.send_last(&self.search.survey(&name).await).await,
-                Some(ImageRequest::List) => members::send_list(stream, self.inventory.list().await).await,
-                Some(ImageRequest::Keep(order)) => members::send_when_done(stream, self.keeper.obey(order)).await,
+                Some(ImageRequest::Has(name)) => {
+                    stream.send_last(&self.inventory.find(&name).await).await
+                }
+                Some(ImageRequest::Find(name)) => {
+                    stream.send_last(&self.search.survey(&name).await).await
+                }
+                Some(ImageRequest::List) => {
+                    members::send_list(stream, self.inventory.list().await).await
+                }
+                Some(ImageRequest::Keep(order)) => {
+                    members::send_when_done(stream, self.keeper.obey(order)).await
+                }
             }
         })
     }

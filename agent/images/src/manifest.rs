@@ -26,7 +26,10 @@ pub const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
 
 /// What a media type stands for.
 pub fn named(media_type: &str) -> Option<ManifestType> {
-    MANIFEST_TYPES.into_iter().find(|(name, _)| *name == media_type).map(|(_, it)| it)
+    MANIFEST_TYPES
+        .into_iter()
+        .find(|(name, _)| *name == media_type)
+        .map(|(_, it)| it)
 }
 
 /// The media type of a kind of manifest.
@@ -79,15 +82,24 @@ impl Manifest {
         }
         serde_json::from_slice::<OwnSpelling>(body).ok()?;
         let image: Image<'_> = serde_json::from_slice(body).ok()?;
-        image.media_type.is_none_or(|own| own == content_type).then(|| Self {
-            config: image.config.as_ref().and_then(|config| config.digest.parse().ok()),
-            blobs: entries(image.config.into_iter().chain(image.layers)),
-        })
+        image
+            .media_type
+            .is_none_or(|own| own == content_type)
+            .then(|| Self {
+                config: image
+                    .config
+                    .as_ref()
+                    .and_then(|config| config.digest.parse().ok()),
+                blobs: entries(image.config.into_iter().chain(image.layers)),
+            })
     }
 
     /// The layers, in the manifest's order.
     pub fn layers(&self) -> impl Iterator<Item = Descriptor> + '_ {
-        self.blobs.iter().copied().filter(|blob| Some(blob.digest) != self.config)
+        self.blobs
+            .iter()
+            .copied()
+            .filter(|blob| Some(blob.digest) != self.config)
     }
 }
 
@@ -119,7 +131,9 @@ pub fn own_type(body: &[u8]) -> Option<&str> {
     struct Typed<'a> {
         media_type: &'a str,
     }
-    serde_json::from_slice::<Typed<'_>>(body).ok().map(|typed| typed.media_type)
+    serde_json::from_slice::<Typed<'_>>(body)
+        .ok()
+        .map(|typed| typed.media_type)
 }
 
 fn entries<'a>(listed: impl IntoIterator<Item = Entry<'a>>) -> Vec<Descriptor> {
@@ -131,7 +145,10 @@ fn entries<'a>(listed: impl IntoIterator<Item = Entry<'a>>) -> Vec<Descriptor> {
         .filter_map(|entry| {
             // An algorithm that is unknown here passes through.
             let digest = entry.digest.parse().ok()?;
-            (entry.size > 0 && seen.insert(digest)).then_some(Descriptor { digest, size: entry.size })
+            (entry.size > 0 && seen.insert(digest)).then_some(Descriptor {
+                digest,
+                size: entry.size,
+            })
         })
         .collect()
 }
@@ -142,8 +159,10 @@ impl Entry<'_> {
     /// private blob of another repository and be given it from the cache.
     fn is_in_repository(&self) -> bool {
         let elsewhere = self.urls.as_ref().is_some_and(|urls| !urls.is_empty());
-        let foreign =
-            self.media_type.as_ref().is_some_and(|own| own.contains("nondistributable") || own.contains("foreign"));
+        let foreign = self
+            .media_type
+            .as_ref()
+            .is_some_and(|own| own.contains("nondistributable") || own.contains("foreign"));
         !elsewhere && !foreign
     }
 }
@@ -161,11 +180,17 @@ mod tests {
     }
 
     fn entry(letter: char, size: u64) -> String {
-        format!(r#"{{"mediaType":"x","digest":"{}","size":{size},"annotations":{{"a":"b"}}}}"#, digest(letter))
+        format!(
+            r#"{{"mediaType":"x","digest":"{}","size":{size},"annotations":{{"a":"b"}}}}"#,
+            digest(letter)
+        )
     }
 
     fn descriptor(letter: char, size: u64) -> Descriptor {
-        Descriptor { digest: digest(letter).parse().unwrap(), size }
+        Descriptor {
+            digest: digest(letter).parse().unwrap(),
+            size,
+        }
     }
 
     #[test]
@@ -179,17 +204,30 @@ mod tests {
             entry('d', 0),
             entry('e', 5),
         );
-        for content_type in [IMAGE, "application/vnd.docker.distribution.manifest.v2+json; charset=utf-8"] {
+        for content_type in [
+            IMAGE,
+            "application/vnd.docker.distribution.manifest.v2+json; charset=utf-8",
+        ] {
             let manifest = Manifest::parse(content_type, body.as_bytes()).unwrap();
-            assert_eq!(manifest.blobs, [descriptor('a', 7), descriptor('b', 8), descriptor('c', 9)]);
-            assert_eq!(manifest.layers().collect::<Vec<_>>(), [descriptor('b', 8), descriptor('c', 9)]);
+            assert_eq!(
+                manifest.blobs,
+                [descriptor('a', 7), descriptor('b', 8), descriptor('c', 9)]
+            );
+            assert_eq!(
+                manifest.layers().collect::<Vec<_>>(),
+                [descriptor('b', 8), descriptor('c', 9)]
+            );
         }
         assert_eq!(Manifest::parse(INDEX, body.as_bytes()), None);
     }
 
     #[test]
     fn an_index_lists_no_blobs() {
-        let body = format!(r#"{{"manifests":[{}],"layers":[{}]}}"#, entry('a', 7), entry('b', 8));
+        let body = format!(
+            r#"{{"manifests":[{}],"layers":[{}]}}"#,
+            entry('a', 7),
+            entry('b', 8)
+        );
         assert_eq!(Manifest::parse(INDEX, body.as_bytes()), None);
     }
 
@@ -203,7 +241,10 @@ mod tests {
             digest('b'),
             digest('c'),
         );
-        assert_eq!(Manifest::parse(IMAGE, body.as_bytes()).unwrap().blobs, [descriptor('b', 1)]);
+        assert_eq!(
+            Manifest::parse(IMAGE, body.as_bytes()).unwrap().blobs,
+            [descriptor('b', 1)]
+        );
     }
 
     #[test]
@@ -212,31 +253,64 @@ mod tests {
         let twice = format!(r#"{{"layers":[],"layers":[{}]}}"#, entry('a', 1));
         let negative = format!(r#"{{"layers":[{{"digest":"{}","size":-1}}]}}"#, digest('a'));
         let deep = "[".repeat(100_000);
-        let large = format!(r#"{{"layers":[{}]}}{}"#, entry('a', 1), " ".repeat(MANIFEST_BYTES_MAX));
-        for body in [&ambiguous, &twice, &negative, &deep, &large, "", "{}", "null"] {
-            assert_eq!(Manifest::parse(IMAGE, body.as_bytes()), None, "{:.80}", body);
+        let large = format!(
+            r#"{{"layers":[{}]}}{}"#,
+            entry('a', 1),
+            " ".repeat(MANIFEST_BYTES_MAX)
+        );
+        for body in [
+            &ambiguous, &twice, &negative, &deep, &large, "", "{}", "null",
+        ] {
+            assert_eq!(
+                Manifest::parse(IMAGE, body.as_bytes()),
+                None,
+                "{:.80}",
+                body
+            );
         }
         let schema1 = r#"{"schemaVersion":1,"fsLayers":[{"blobSum":"sha256:aa"}]}"#;
-        for content_type in ["application/vnd.docker.distribution.manifest.v1+prettyjws", "application/json", ""] {
+        for content_type in [
+            "application/vnd.docker.distribution.manifest.v1+prettyjws",
+            "application/json",
+            "",
+        ] {
             assert_eq!(Manifest::parse(content_type, schema1.as_bytes()), None);
         }
         // To a registry in Go, the blob of the first is elsewhere, and that of the second is not in the manifest.
         let other_letters = [
-            format!(r#"{{"layers":[{{"digest":"{}","size":1,"URLs":["https://x/"]}}]}}"#, digest('a')),
-            format!(r#"{{"layers":[{}],"Layers":[{}]}}"#, entry('a', 1), entry('b', 1)),
+            format!(
+                r#"{{"layers":[{{"digest":"{}","size":1,"URLs":["https://x/"]}}]}}"#,
+                digest('a')
+            ),
+            format!(
+                r#"{{"layers":[{}],"Layers":[{}]}}"#,
+                entry('a', 1),
+                entry('b', 1)
+            ),
         ];
         for body in other_letters {
             assert_eq!(Manifest::parse(IMAGE, body.as_bytes()), None, "{body}");
         }
         // One odd entry does not spoil the others.
-        let odd = format!(r#"{{"layers":[{{"digest":"md5:x","size":1}},{}]}}"#, entry('a', 1));
-        assert_eq!(Manifest::parse(IMAGE, odd.as_bytes()).unwrap().blobs, [descriptor('a', 1)]);
+        let odd = format!(
+            r#"{{"layers":[{{"digest":"md5:x","size":1}},{}]}}"#,
+            entry('a', 1)
+        );
+        assert_eq!(
+            Manifest::parse(IMAGE, odd.as_bytes()).unwrap().blobs,
+            [descriptor('a', 1)]
+        );
     }
 
     #[test]
     fn a_manifest_counts_up_to_a_bound() {
-        let listed: Vec<String> = (0..2000).map(|n| format!(r#"{{"digest":"sha256:{n:064x}","size":1}}"#)).collect();
+        let listed: Vec<String> = (0..2000)
+            .map(|n| format!(r#"{{"digest":"sha256:{n:064x}","size":1}}"#))
+            .collect();
         let body = format!(r#"{{"layers":[{}]}}"#, listed.join(","));
-        assert_eq!(Manifest::parse(IMAGE, body.as_bytes()).unwrap().blobs.len(), ENTRIES_MAX);
+        assert_eq!(
+            Manifest::parse(IMAGE, body.as_bytes()).unwrap().blobs.len(),
+            ENTRIES_MAX
+        );
     }
 }

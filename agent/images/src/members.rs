@@ -61,21 +61,38 @@ impl Members {
     }
 
     pub(crate) fn others(&self) -> Vec<Member> {
-        self.roster().map(|roster| roster.members.values().copied().collect()).unwrap_or_default()
+        self.roster()
+            .map(|roster| roster.members.values().copied().collect())
+            .unwrap_or_default()
     }
 
     /// Asks all other members, and returns the answers that come within `patience`.
-    pub(crate) async fn ask_all<T, F>(&self, patience: Duration, ask: impl Fn(Member) -> F) -> Vec<T>
+    pub(crate) async fn ask_all<T, F>(
+        &self,
+        patience: Duration,
+        ask: impl Fn(Member) -> F,
+    ) -> Vec<T>
     where
         F: Future<Output = Option<T>>,
     {
         let questions: Vec<F> = self.others().into_iter().map(ask).collect();
-        let answers = stream::iter(questions).buffer_unordered(MEMBERS_AT_ONCE).take_until(sleep(patience));
-        answers.collect::<Vec<_>>().await.into_iter().flatten().collect()
+        let answers = stream::iter(questions)
+            .buffer_unordered(MEMBERS_AT_ONCE)
+            .take_until(sleep(patience));
+        answers
+            .collect::<Vec<_>>()
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Sends `Has` or `Find`. `Some(None)` is the answer that there is no such image.
-    pub(crate) async fn image(&self, member: Member, request: ImageRequest) -> Option<Option<Image>> {
+    pub(crate) async fn image(
+        &self,
+        member: Member,
+        request: ImageRequest,
+    ) -> Option<Option<Image>> {
         self.send(member, request).await?.receive().await.ok()?
     }
 
@@ -101,7 +118,10 @@ impl Members {
 
     async fn send(&self, member: Member, request: ImageRequest) -> Option<Stream> {
         let (transport, _) = self.0.as_ref()?;
-        let open = transport.open(Peer { id: member.id, addr: member.peer });
+        let open = transport.open(Peer {
+            id: member.id,
+            addr: member.peer,
+        });
         let mut stream = timeout(times::GONE, open).await.ok()?.ok()?;
         stream.send(&Open::Images).await.ok()?;
         stream.send_last(&request).await.ok()?;
@@ -110,7 +130,10 @@ impl Members {
 }
 
 /// Answers [`ImageRequest::List`].
-pub(crate) async fn send_list(mut stream: Stream, images: Vec<ImageSummary>) -> Result<(), NetError> {
+pub(crate) async fn send_list(
+    mut stream: Stream,
+    images: Vec<ImageSummary>,
+) -> Result<(), NetError> {
     for image in images {
         stream.send(&Some(image)).await?;
     }
@@ -118,7 +141,10 @@ pub(crate) async fn send_list(mut stream: Stream, images: Vec<ImageSummary>) -> 
 }
 
 /// Answers [`ImageRequest::Keep`]. The work goes on if the sender dies, since this node may be the next to replace it.
-pub(crate) async fn send_when_done(mut stream: Stream, work: impl Future<Output = KeepReply>) -> Result<(), NetError> {
+pub(crate) async fn send_when_done(
+    mut stream: Stream,
+    work: impl Future<Output = KeepReply>,
+) -> Result<(), NetError> {
     let mut work = pin!(work);
     loop {
         if let Ok(reply) = timeout(times::PAUSE, &mut work).await {

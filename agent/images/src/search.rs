@@ -68,7 +68,12 @@ pub(crate) struct Search {
 impl Search {
     pub(crate) fn new(inventory: Arc<Inventory>, members: Members) -> Self {
         let surveys = Mutex::new(LruCache::new(REMEMBERED_MAX));
-        Self { inventory, members, surveys, found: Mutex::new(LruCache::new(REMEMBERED_MAX)) }
+        Self {
+            inventory,
+            members,
+            surveys,
+            found: Mutex::new(LruCache::new(REMEMBERED_MAX)),
+        }
     }
 
     /// The latest image with this tag or part. This node makes the survey itself if the home does not answer.
@@ -85,49 +90,93 @@ impl Search {
     pub(crate) fn found_lately(&self, name: &ImageName) -> Option<ImagePart> {
         name.digest()?;
         let found = lock(&self.found);
-        found.iter().filter(|(_, (at, _))| at.elapsed() < FOUND_LIFETIME).find_map(|(_, (_, image))| image.part(name))
+        found
+            .iter()
+            .filter(|(_, (at, _))| at.elapsed() < FOUND_LIFETIME)
+            .find_map(|(_, (_, image))| image.part(name))
     }
 
     /// Asks all members, unless they have just been asked.
     pub(crate) async fn survey(&self, name: &ImageName) -> Option<Image> {
-        let survey = lock(&self.surveys).get_or_insert(name.clone(), Arc::default).clone();
+        let survey = lock(&self.surveys)
+            .get_or_insert(name.clone(), Arc::default)
+            .clone();
         let mut survey = survey.lock().await;
-        if let Some((_, image)) = survey.as_ref().filter(|(ended, _)| ended.elapsed() < SURVEY_LIFETIME) {
+        if let Some((_, image)) = survey
+            .as_ref()
+            .filter(|(ended, _)| ended.elapsed() < SURVEY_LIFETIME)
+        {
             return image.clone();
         }
         let ask = |member| self.members.image(member, ImageRequest::Has(name.clone()));
-        let (own, others) = tokio::join!(self.inventory.find(name), self.members.ask_all(SURVEY_PATIENCE, ask));
-        let images = others.into_iter().flatten().chain(own).filter(|image| image.part(name).is_some());
+        let (own, others) = tokio::join!(
+            self.inventory.find(name),
+            self.members.ask_all(SURVEY_PATIENCE, ask)
+        );
+        let images = others
+            .into_iter()
+            .flatten()
+            .chain(own)
+            .filter(|image| image.part(name).is_some());
         let latest = images.max_by_key(|image| image.named_at);
         *survey = Some((Instant::now(), latest.clone()));
         latest
     }
 
     pub(crate) async fn list(&self) -> Listing {
-        let ask = |member: Member| async move { Some((member.peer, self.members.list(member).await?)) };
-        let (own, others) = tokio::join!(self.inventory.list(), self.members.ask_all(times::STALE, ask));
+        let ask =
+            |member: Member| async move { Some((member.peer, self.members.list(member).await?)) };
+        let (own, others) = tokio::join!(
+            self.inventory.list(),
+            self.members.ask_all(times::STALE, ask)
+        );
         let others: BTreeMap<_, _> = others.into_iter().collect();
         let addresses = self.members.others().into_iter().map(|member| member.peer);
-        let silent = addresses.filter(|address| !others.contains_key(address)).collect();
+        let silent = addresses
+            .filter(|address| !others.contains_key(address))
+            .collect();
         let mut images = BTreeMap::new();
-        for ImageSummary { name, digest, bytes, is_kept } in own.into_iter().chain(others.into_values().flatten()) {
+        for ImageSummary {
+            name,
+            digest,
+            bytes,
+            is_kept,
+        } in own.into_iter().chain(others.into_values().flatten())
+        {
             let entry = images.entry((name.clone(), digest));
-            let listed =
-                entry.or_insert_with(|| ListedImage { name, digest: digest.to_string(), bytes, nodes: 0, kept: 0 });
+            let listed = entry.or_insert_with(|| ListedImage {
+                name,
+                digest: digest.to_string(),
+                bytes,
+                nodes: 0,
+                kept: 0,
+            });
             listed.nodes += 1;
             listed.kept += usize::from(is_kept);
         }
-        Listing { images: images.into_values().collect(), silent }
+        Listing {
+            images: images.into_values().collect(),
+            silent,
+        }
     }
 
     /// `None` if the home does not answer, or is this node.
     async fn ask_home(&self, name: &ImageName) -> Option<Option<Image>> {
         let roster = self.members.roster()?;
-        let key = TaskId::blob(Digest::Sha256(blake3::hash(name.to_string().as_bytes()).into()));
-        let all = roster.members.values().chain([&roster.me]).map(|member| (member.id, member.role));
+        let key = TaskId::blob(Digest::Sha256(
+            blake3::hash(name.to_string().as_bytes()).into(),
+        ));
+        let all = roster
+            .members
+            .values()
+            .chain([&roster.me])
+            .map(|member| (member.id, member.role));
         let home = *roster.members.get(rendezvous::order(&key, all).first()?)?;
-        timeout(SURVEY_PATIENCE + times::PAUSE, self.members.image(home, ImageRequest::Find(name.clone())))
-            .await
-            .ok()?
+        timeout(
+            SURVEY_PATIENCE + times::PAUSE,
+            self.members.image(home, ImageRequest::Find(name.clone())),
+        )
+        .await
+        .ok()?
     }
 }

@@ -50,7 +50,10 @@ impl Endpoint {
     pub fn parse(text: &str, implied_port: Option<u16>) -> Result<Self, AddressError> {
         let (host, port) = split(text)?;
         let port = port.or(implied_port).ok_or(AddressError::NoPort)?;
-        Ok(Self { host: parse_host(host)?, port })
+        Ok(Self {
+            host: parse_host(host)?,
+            port,
+        })
     }
 
     /// The host, in lower case, an IPv6 address without brackets.
@@ -75,20 +78,33 @@ impl Endpoint {
     /// naming a registry does not open its ssh port.
     #[must_use]
     pub fn is_opened_by(&self, pattern: &HostPattern) -> bool {
-        self.is_meant_by(pattern) && (pattern.host.port.is_some() || IMPLIED_PORTS.contains(&self.port))
+        self.is_meant_by(pattern)
+            && (pattern.host.port.is_some() || IMPLIED_PORTS.contains(&self.port))
     }
 
     /// The pattern that means it alone.
     #[must_use]
     pub fn pattern(&self) -> HostPattern {
-        HostPort { host: self.host.clone(), port: Some(self.port) }.into()
+        HostPort {
+            host: self.host.clone(),
+            port: Some(self.port),
+        }
+        .into()
     }
 
     /// How a URL or a Host header of that scheme names it: without the port that the scheme implies.
     #[must_use]
     pub fn authority(&self, scheme: &http::uri::Scheme) -> String {
-        let implied = if *scheme == http::uri::Scheme::HTTPS { 443 } else { 80 };
-        if self.port == implied { bracketed(&self.host) } else { self.to_string() }
+        let implied = if *scheme == http::uri::Scheme::HTTPS {
+            443
+        } else {
+            80
+        };
+        if self.port == implied {
+            bracketed(&self.host)
+        } else {
+            self.to_string()
+        }
     }
 }
 
@@ -99,7 +115,11 @@ impl fmt::Display for Endpoint {
 }
 
 fn bracketed(host: &str) -> String {
-    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+    if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    }
 }
 
 /// Splits off a port, minding that IPv6 addresses have colons of their own.
@@ -108,7 +128,9 @@ fn split(text: &str) -> Result<(&str, Option<u16>), AddressError> {
         Some(bracket) => text[bracket..].find(':').map(|at| bracket + at),
         None => text.find(':'),
     };
-    let Some(colon) = colon else { return Ok((text, None)) };
+    let Some(colon) = colon else {
+        return Ok((text, None));
+    };
     let digits = &text[colon + 1..];
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err(AddressError::Port);
@@ -120,8 +142,14 @@ fn split(text: &str) -> Result<(&str, Option<u16>), AddressError> {
 }
 
 fn parse_host(text: &str) -> Result<String, AddressError> {
-    if let Some(inner) = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        return inner.parse::<Ipv6Addr>().map(|address| address.to_string()).map_err(|_| AddressError::Host);
+    if let Some(inner) = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+    {
+        return inner
+            .parse::<Ipv6Addr>()
+            .map(|address| address.to_string())
+            .map_err(|_| AddressError::Host);
     }
     let good = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     let dots = text.starts_with('.') || text.contains("..");
@@ -143,14 +171,23 @@ mod tests {
     #[test]
     fn addresses_are_parsed_and_written_in_one_form() {
         for (text, host, port, https) in [
-            ("Registry.Example.ORG:443", "registry.example.org", 443, "registry.example.org"),
+            (
+                "Registry.Example.ORG:443",
+                "registry.example.org",
+                443,
+                "registry.example.org",
+            ),
             ("10.77.0.1:5000", "10.77.0.1", 5000, "10.77.0.1:5000"),
             ("[0:0::1]:5000", "::1", 5000, "[::1]:5000"),
             ("[::1]:443", "::1", 443, "[::1]"),
         ] {
             let address = at(text);
             assert_eq!((address.host(), address.port()), (host, port), "{text}");
-            assert_eq!(address.authority(&http::uri::Scheme::HTTPS), https, "{text}");
+            assert_eq!(
+                address.authority(&http::uri::Scheme::HTTPS),
+                https,
+                "{text}"
+            );
         }
         for (text, error) in [
             ("", AddressError::NoPort),
@@ -176,11 +213,36 @@ mod tests {
     #[test]
     fn patterns_mean_hosts_ports_and_suffixes() {
         for (pattern, address, matches, opens) in [
-            ("registry.example.org", "registry.example.org:443", true, true),
-            ("registry.example.org", "registry.example.org:22", true, false),
-            ("Registry.example.org:5000", "registry.example.org:5000", true, true),
-            ("registry.example.org:5000", "registry.example.org:443", false, false),
-            ("registry.example.org", "evilregistry.example.org:443", false, false),
+            (
+                "registry.example.org",
+                "registry.example.org:443",
+                true,
+                true,
+            ),
+            (
+                "registry.example.org",
+                "registry.example.org:22",
+                true,
+                false,
+            ),
+            (
+                "Registry.example.org:5000",
+                "registry.example.org:5000",
+                true,
+                true,
+            ),
+            (
+                "registry.example.org:5000",
+                "registry.example.org:443",
+                false,
+                false,
+            ),
+            (
+                "registry.example.org",
+                "evilregistry.example.org:443",
+                false,
+                false,
+            ),
             ("*.example.org", "a.example.org:443", true, true),
             ("*.example.org", "a.b.example.org:80", true, true),
             ("*.example.org", "example.org:443", false, false),
@@ -189,8 +251,16 @@ mod tests {
             ("[::1]:5000", "[::1]:5000", true, true),
         ] {
             let pattern: HostPattern = pattern.parse().unwrap();
-            assert_eq!(at(address).is_meant_by(&pattern), matches, "{pattern:?} {address}");
-            assert_eq!(at(address).is_opened_by(&pattern), opens, "{pattern:?} {address}");
+            assert_eq!(
+                at(address).is_meant_by(&pattern),
+                matches,
+                "{pattern:?} {address}"
+            );
+            assert_eq!(
+                at(address).is_opened_by(&pattern),
+                opens,
+                "{pattern:?} {address}"
+            );
         }
     }
 }

@@ -24,7 +24,8 @@ use darter_images::manifest::{Descriptor, Manifest};
 use darter_tracker::Digest;
 use darter_upstream::{BlobOrigin, OriginError, Redacted, Upstream};
 use http::header::{
-    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderMap,
+    HeaderValue,
 };
 use http::{HeaderName, Response};
 use tokio::time::{Instant, timeout};
@@ -38,7 +39,8 @@ use memory::{Memory, SEEN};
 pub(super) const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
 /// What clients know the API by.
-pub(super) const API_VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-version");
+pub(super) const API_VERSION: HeaderName =
+    HeaderName::from_static("docker-distribution-api-version");
 
 /// How long a registry may think about a blob that it has named to the same client before. Some that stand for others, Nexus for
 /// example, fetch the whole layer before they answer even a HEAD.
@@ -79,10 +81,15 @@ pub enum Verdict {
 impl fmt::Debug for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Granted { length, headers } => {
-                f.debug_struct("Granted").field("length", length).field("headers", &Redacted(headers)).finish()
-            }
-            Self::Unmeasured { headers } => f.debug_struct("Unmeasured").field("headers", &Redacted(headers)).finish(),
+            Self::Granted { length, headers } => f
+                .debug_struct("Granted")
+                .field("length", length)
+                .field("headers", &Redacted(headers))
+                .finish(),
+            Self::Unmeasured { headers } => f
+                .debug_struct("Unmeasured")
+                .field("headers", &Redacted(headers))
+                .finish(),
             Self::Refused(answer) => f.debug_tuple("Refused").field(&answer.status()).finish(),
             Self::PassThrough => f.write_str("PassThrough"),
             Self::Unavailable(error) => f.debug_tuple("Unavailable").field(error).finish(),
@@ -123,12 +130,22 @@ impl Authorizer {
     /// An authorizer that remembers nothing yet.
     #[must_use]
     pub fn new(upstream: Arc<Upstream>, when_down: WhenRegistryDown) -> Self {
-        Self { upstream, when_down, memory: Mutex::new(Memory::new()), asking: Joins::new(Duration::MAX) }
+        Self {
+            upstream,
+            when_down,
+            memory: Mutex::new(Memory::new()),
+            asking: Joins::new(Duration::MAX),
+        }
     }
 
     /// Whether the client who asked `origin` may have the blob. Asks the registry unless it said so within the last
     /// minute, or said no within the last 5 s; clients that ask the same at the same time get the same answer.
-    pub async fn blob(&self, origin: &BlobOrigin, repository: &Repository, digest: &Digest) -> Verdict {
+    pub async fn blob(
+        &self,
+        origin: &BlobOrigin,
+        repository: &Repository,
+        digest: &Digest,
+    ) -> Verdict {
         let question = Question::of(origin, repository, digest);
         if let Some(verdict) = self.memory().verdict(&question, Instant::now()) {
             return verdict;
@@ -142,11 +159,20 @@ impl Authorizer {
     async fn ask(&self, origin: &BlobOrigin, question: &Question) -> Verdict {
         let asked = Instant::now();
         let asking = ask::blob(&self.upstream, origin, question);
-        let let_in = self.memory().when_down(WhenRegistryDown::Seen, question, asked).is_some();
-        let answer = if let_in { timeout(LET_IN_PATIENCE, asking).await.ok() } else { Some(asking.await) };
+        let let_in = self
+            .memory()
+            .when_down(WhenRegistryDown::Seen, question, asked)
+            .is_some();
+        let answer = if let_in {
+            timeout(LET_IN_PATIENCE, asking).await.ok()
+        } else {
+            Some(asking.await)
+        };
         let now = Instant::now();
         let mut memory = self.memory();
-        if answer.as_ref().is_none_or(|verdict| matches!(verdict, Verdict::Unavailable(_)))
+        if answer
+            .as_ref()
+            .is_none_or(|verdict| matches!(verdict, Verdict::Unavailable(_)))
             && let Some(verdict) = self.decide(&mut memory, question, now)
         {
             return verdict;
@@ -178,20 +204,34 @@ impl Authorizer {
         repository: &Repository,
         said: Descriptor,
     ) -> Option<Verdict> {
-        let (question, now) = (Question::of(origin, repository, &said.digest), Instant::now());
+        let (question, now) = (
+            Question::of(origin, repository, &said.digest),
+            Instant::now(),
+        );
         let mut memory = self.memory();
         memory.named(repository, said);
-        memory.verdict(&question, now).or_else(|| self.decide(&mut memory, &question, now))
+        memory
+            .verdict(&question, now)
+            .or_else(|| self.decide(&mut memory, &question, now))
     }
 
     /// Whether a client may have what a repository has while its registry is down (`when_registry_down`).
     pub(super) fn lets_in(&self, repository: &Repository, client: &HeaderMap) -> bool {
-        self.memory().lets_in(self.when_down, repository, Asker::of(client), Instant::now())
+        self.memory().lets_in(
+            self.when_down,
+            repository,
+            Asker::of(client),
+            Instant::now(),
+        )
     }
 
     /// Notes what another member says: so long ago the registry let in somebody who came as anybody could.
     pub(super) fn let_anybody_in(&self, repository: &Repository, age: Duration) {
-        self.memory().saw(repository, Asker::anybody(), Instant::now() + SEEN.saturating_sub(age));
+        self.memory().saw(
+            repository,
+            Asker::anybody(),
+            Instant::now() + SEEN.saturating_sub(age),
+        );
     }
 
     /// Whether a client comes as anybody could.
@@ -200,14 +240,28 @@ impl Authorizer {
     }
 
     /// Notes what a registry answered to a client who wanted a manifest. Tells whether it has let in whoever came, and does so no more.
-    pub(super) fn saw_refusal<B>(&self, repository: &Repository, client: &HeaderMap, answer: &Response<B>) -> bool {
+    pub(super) fn saw_refusal<B>(
+        &self,
+        repository: &Repository,
+        client: &HeaderMap,
+        answer: &Response<B>,
+    ) -> bool {
         let asker = Asker::of(client);
-        asker.is_refused_by(answer) && self.memory().refused(repository, asker) && Self::is_anybody(client)
+        asker.is_refused_by(answer)
+            && self.memory().refused(repository, asker)
+            && Self::is_anybody(client)
     }
 
     /// Whether the yes to a client is the registry's own.
-    pub(super) fn is_vouched_for(&self, origin: &BlobOrigin, repository: &Repository, digest: &Digest) -> bool {
-        self.memory().granted_at(&Question::of(origin, repository, digest)).is_some()
+    pub(super) fn is_vouched_for(
+        &self,
+        origin: &BlobOrigin,
+        repository: &Repository,
+        digest: &Digest,
+    ) -> bool {
+        self.memory()
+            .granted_at(&Question::of(origin, repository, digest))
+            .is_some()
     }
 
     /// What `source` says of a file to the client who asked `origin`. It is asked each time: that is how a change is found out.
@@ -228,7 +282,8 @@ impl Authorizer {
         body: &[u8],
     ) -> Manifest {
         let manifest = Manifest::parse(content_type, body).unwrap_or_default();
-        self.memory().listed(repository, Asker::of(headers), &manifest, Instant::now());
+        self.memory()
+            .listed(repository, Asker::of(headers), &manifest, Instant::now());
         manifest
     }
 
@@ -236,15 +291,34 @@ impl Authorizer {
     /// For a minute it may have that one.
     ///
     /// To be called for the registry's own 200, and not where the request's URL had a query, as with [`Self::saw_manifest`].
-    pub fn saw_manifest_head(&self, repository: &Repository, client: &HeaderMap, answer: &HeaderMap) {
-        let digest = answer.get(DIGEST).and_then(|value| value.to_str().ok()?.parse().ok());
-        let length = answer.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-        let (Some(digest), Some(length @ 1..)) = (digest, length) else { return };
+    pub fn saw_manifest_head(
+        &self,
+        repository: &Repository,
+        client: &HeaderMap,
+        answer: &HeaderMap,
+    ) {
+        let digest = answer
+            .get(DIGEST)
+            .and_then(|value| value.to_str().ok()?.parse().ok());
+        let length = answer
+            .get(CONTENT_LENGTH)
+            .and_then(|value| value.to_str().ok()?.parse().ok());
+        let (Some(digest), Some(length @ 1..)) = (digest, length) else {
+            return;
+        };
         if answer.contains_key(CONTENT_ENCODING) {
             return;
         }
-        let question = Question { repository: repository.clone(), asker: Asker::of(client), digest, manifest: true };
-        let verdict = Verdict::Granted { length, headers: ask::said_again(answer) };
+        let question = Question {
+            repository: repository.clone(),
+            asker: Asker::of(client),
+            digest,
+            manifest: true,
+        };
+        let verdict = Verdict::Granted {
+            length,
+            headers: ask::said_again(answer),
+        };
         let now = Instant::now();
         let mut memory = self.memory();
         memory.heard(&question, &verdict, now);
@@ -272,7 +346,10 @@ impl Authorizer {
         let mut memory = self.memory();
         match memory.granted_at(&question) {
             Some(asked) => memory.listed(repository, question.asker, &manifest, asked),
-            None => manifest.blobs.iter().for_each(|blob| _ = memory.named(repository, *blob)),
+            None => manifest
+                .blobs
+                .iter()
+                .for_each(|blob| _ = memory.named(repository, *blob)),
         }
         drop(memory);
         manifest
@@ -287,12 +364,18 @@ impl Authorizer {
 pub(super) fn described(digest: &Digest) -> HeaderMap {
     let text = digest.to_string();
     let mut headers = HeaderMap::new();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("application/octet-stream"),
+    );
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     // A year: what has a digest for a name never changes.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=31536000"));
     headers.insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
-    if let (Ok(digest), Ok(tag)) = (HeaderValue::try_from(&text), HeaderValue::try_from(format!("\"{text}\""))) {
+    if let (Ok(digest), Ok(tag)) = (
+        HeaderValue::try_from(&text),
+        HeaderValue::try_from(format!("\"{text}\"")),
+    ) {
         headers.insert(DIGEST, digest);
         headers.insert(ETAG, tag);
     }

@@ -16,8 +16,8 @@ use darter_upstream::{BlobOrigin, strip_hop_by_hop};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::header::{
-    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, IF_MATCH,
-    IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
+    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue,
+    IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
 };
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
@@ -35,16 +35,27 @@ use super::respond::{self, Refusal};
 pub(super) const FIRST_BYTES_WAIT: Duration = Duration::from_secs(1);
 
 /// Headers that make a request conditional. The registry knows its own validators best, so it answers these itself.
-pub(super) const CONDITIONS: [HeaderName; 5] =
-    [IF_MATCH, IF_NONE_MATCH, IF_RANGE, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
+pub(super) const CONDITIONS: [HeaderName; 5] = [
+    IF_MATCH,
+    IF_NONE_MATCH,
+    IF_RANGE,
+    IF_MODIFIED_SINCE,
+    IF_UNMODIFIED_SINCE,
+];
 
 /// The pulls of this node; in tests of the proxy also a swarm that fails as they want it to.
 pub trait Blobs: Send + Sync {
     /// See [`Flights::open`].
-    fn open(self: Arc<Self>, request: BlobRequest) -> BoxFuture<'static, Result<BlobStream, PullError>>;
+    fn open(
+        self: Arc<Self>,
+        request: BlobRequest,
+    ) -> BoxFuture<'static, Result<BlobStream, PullError>>;
 
     /// See [`Flights::open_file`].
-    fn open_file(self: Arc<Self>, request: BlobRequest) -> BoxFuture<'static, Result<BlobStream, PullError>>;
+    fn open_file(
+        self: Arc<Self>,
+        request: BlobRequest,
+    ) -> BoxFuture<'static, Result<BlobStream, PullError>>;
 
     /// See [`Flights::open_unmeasured`].
     fn open_unmeasured(self: Arc<Self>, name: TaskId, origin: BlobOrigin) -> BlobStream;
@@ -62,11 +73,17 @@ pub trait Blobs: Send + Sync {
 }
 
 impl Blobs for Flights {
-    fn open(self: Arc<Self>, request: BlobRequest) -> BoxFuture<'static, Result<BlobStream, PullError>> {
+    fn open(
+        self: Arc<Self>,
+        request: BlobRequest,
+    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
         async move { Self::open(&self, request).await }.boxed()
     }
 
-    fn open_file(self: Arc<Self>, request: BlobRequest) -> BoxFuture<'static, Result<BlobStream, PullError>> {
+    fn open_file(
+        self: Arc<Self>,
+        request: BlobRequest,
+    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
         async move { Self::open_file(&self, request).await }.boxed()
     }
 
@@ -110,7 +127,11 @@ impl Proxy {
             return Err(Refusal::Ranges);
         }
         let several = matches!(wanted, Wanted::Several(_));
-        if wanted == Wanted::Registrys || CONDITIONS.iter().any(|name| head.headers.contains_key(name)) {
+        if wanted == Wanted::Registrys
+            || CONDITIONS
+                .iter()
+                .any(|name| head.headers.contains_key(name))
+        {
             return self.leave(head, digest, several, (Miss::Unusual, "")).await;
         }
         let origin = BlobOrigin::of(&head);
@@ -118,12 +139,16 @@ impl Proxy {
             Verdict::Granted { length, headers } => (length, headers),
             Verdict::Refused(answer) => return Ok(respond::pass_on(answer)),
             Verdict::PassThrough | Verdict::Unmeasured { .. } => {
-                return self.leave(head, digest, several, (Miss::Unsuited, "")).await;
+                return self
+                    .leave(head, digest, several, (Miss::Unsuited, ""))
+                    .await;
             }
             Verdict::Unavailable(error) => return Err(Refusal::Unavailable(error)),
         };
         let Some(task) = self.blob_task(&repository, digest) else {
-            return self.leave(head, digest, several, (Miss::Unsuited, "")).await;
+            return self
+                .leave(head, digest, several, (Miss::Unsuited, ""))
+                .await;
         };
         let parts = parts(&wanted, length)?;
         // A query may hold a credential, which the client would not be told apart by.
@@ -131,13 +156,26 @@ impl Proxy {
         let client = Some(client).filter(|_| head.uri.query().is_none());
         let range = parts.first().cloned().unwrap_or(0..length);
         let single = range.clone();
-        let request = BlobRequest { task, length, origin, range, client };
+        let request = BlobRequest {
+            task,
+            length,
+            origin,
+            range,
+            client,
+        };
         let delivered = if parts.len() > 1 {
             self.deliver_parts(request, headers, parts).await
         } else {
             let part = parts.into_iter().next();
-            let delivery = Delivery { task, length, headers, part };
-            self.open(request).await.map(|(first, rest)| self.delivered(delivery, first, rest))
+            let delivery = Delivery {
+                task,
+                length,
+                headers,
+                part,
+            };
+            self.open(request)
+                .await
+                .map(|(first, rest)| self.delivered(delivery, first, rest))
         };
         match delivered {
             // A preheat tells others which task it was.
@@ -156,7 +194,8 @@ impl Proxy {
                 {
                     return Ok(marked(answer, Miss::Uncached, &error));
                 }
-                self.leave(head, digest, several, (Miss::Uncached, &error)).await
+                self.leave(head, digest, several, (Miss::Uncached, &error))
+                    .await
             }
         }
     }
@@ -178,21 +217,42 @@ impl Proxy {
 
     /// A part of a blob from wherever the registry leads; none without a success, since the registry's own answer says why.
     async fn pass_part(&self, head: &Parts, part: &Range<u64>) -> Option<Response<AnswerBody>> {
-        let mut answer = self.upstream.part(&BlobOrigin::of(head), part).await.ok()?.response;
+        let mut answer = self
+            .upstream
+            .part(&BlobOrigin::of(head), part)
+            .await
+            .ok()?
+            .response;
         strip_hop_by_hop(answer.headers_mut());
         // In HTTP/1.0 a body may end with its connection, and one that is cut would look like a whole one.
         *answer.version_mut() = Version::HTTP_11;
-        answer.status().is_success().then(|| answer.map(|answer| self.counted(answer)))
+        answer
+            .status()
+            .is_success()
+            .then(|| answer.map(|answer| self.counted(answer)))
     }
 
     /// Begins a delivery and waits a little for its first bytes.
-    pub(super) async fn open(&self, request: BlobRequest) -> Result<(Option<Bytes>, BlobStream), PullError> {
+    pub(super) async fn open(
+        &self,
+        request: BlobRequest,
+    ) -> Result<(Option<Bytes>, BlobStream), PullError> {
         let missing = request.range.end - request.range.start;
         first_bytes(self.blobs.clone().open(request), missing).await
     }
 
-    pub(super) fn delivered(&self, delivery: Delivery, first: Option<Bytes>, rest: BlobStream) -> Response<AnswerBody> {
-        let Delivery { task, length, mut headers, part } = delivery;
+    pub(super) fn delivered(
+        &self,
+        delivery: Delivery,
+        first: Option<Bytes>,
+        rest: BlobStream,
+    ) -> Response<AnswerBody> {
+        let Delivery {
+            task,
+            length,
+            mut headers,
+            part,
+        } = delivery;
         let count = part.as_ref().map_or(length, |part| part.end - part.start);
         let stream = BlobBody::new(first, rest, count, task, self.metrics.client_bytes.clone());
         let mut answer = Response::new(body::streamed(stream));
@@ -207,7 +267,9 @@ impl Proxy {
         }
         headers.insert(CONTENT_LENGTH, count.into());
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/octet-stream"));
+        headers
+            .entry(CONTENT_TYPE)
+            .or_insert(HeaderValue::from_static("application/octet-stream"));
         *answer.headers_mut() = headers;
         answer
     }
@@ -221,7 +283,9 @@ pub(super) async fn first_bytes(
     let mut stream = opened.await?;
     match timeout(FIRST_BYTES_WAIT, stream.next()).await {
         Ok(Some(first)) => Ok((Some(first?), stream)),
-        Ok(None) => Err(PullError::Unavailable { reason: CutError::Short { missing }.to_string() }),
+        Ok(None) => Err(PullError::Unavailable {
+            reason: CutError::Short { missing }.to_string(),
+        }),
         // The wait goes on in the body.
         Err(_) => Ok((None, stream)),
     }

@@ -60,13 +60,18 @@ impl Body for SentBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = self.get_mut();
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
             this.silent = None;
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        let silent = this.silent.get_or_insert_with(|| Box::pin(tokio::time::sleep(SILENT_BODY)));
+        let silent = this
+            .silent
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(SILENT_BODY)));
         ready!(silent.as_mut().poll(cx));
         Poll::Ready(Some(Err(SilentError.into())))
     }
@@ -82,7 +87,9 @@ impl Body for SentBody {
 
 /// An answer that is all there.
 pub(super) fn full(bytes: impl Into<Bytes>) -> AnswerBody {
-    Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+    Full::new(bytes.into())
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
 /// An answer that streams.
@@ -125,8 +132,20 @@ pub(super) struct BlobBody {
 
 impl BlobBody {
     /// A body of `length` bytes of a blob: `first`, then the stream.
-    pub(super) fn new(first: Option<Bytes>, rest: BlobStream, length: u64, task: TaskId, sent: ByteCounter) -> Self {
-        Self { first, rest, left: length, task, sent }
+    pub(super) fn new(
+        first: Option<Bytes>,
+        rest: BlobStream,
+        length: u64,
+        task: TaskId,
+        sent: ByteCounter,
+    ) -> Self {
+        Self {
+            first,
+            rest,
+            left: length,
+            task,
+            sent,
+        }
     }
 
     fn give(&mut self, bytes: Bytes) -> Result<Frame<Bytes>, CutError> {
@@ -141,7 +160,10 @@ impl Body for BlobBody {
     type Data = Bytes;
     type Error = CutError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, CutError>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, CutError>>> {
         let this = self.get_mut();
         if let Some(first) = this.first.take() {
             return Poll::Ready(Some(this.give(first)));
@@ -185,7 +207,13 @@ pub(super) struct CheckedBody<B> {
 impl<B> CheckedBody<B> {
     /// A body that is to have that digest.
     pub(super) fn new(body: B, digest: Digest) -> Self {
-        Self { body, digest, hasher: Some(Whole::new(&digest)), withheld: None, first: None }
+        Self {
+            body,
+            digest,
+            hasher: Some(Whole::new(&digest)),
+            withheld: None,
+            first: None,
+        }
     }
 }
 
@@ -210,7 +238,10 @@ where
     type Data = Bytes;
     type Error = CutError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, CutError>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, CutError>>> {
         let this = self.get_mut();
         if let Some(first) = this.first.take() {
             return Poll::Ready(Some(Ok(Frame::data(first))));
@@ -220,9 +251,20 @@ where
                 Some(Ok(frame)) => frame,
                 Some(Err(error)) => return Poll::Ready(Some(Err(CutError::Source(error.into())))),
                 None => {
-                    let right = this.hasher.take().is_some_and(|hasher| hasher.matches(&this.digest));
-                    let last = this.withheld.take().filter(|_| right).map(|bytes| Ok(Frame::data(bytes)));
-                    return Poll::Ready(if right { last } else { Some(Err(CutError::Wrong)) });
+                    let right = this
+                        .hasher
+                        .take()
+                        .is_some_and(|hasher| hasher.matches(&this.digest));
+                    let last = this
+                        .withheld
+                        .take()
+                        .filter(|_| right)
+                        .map(|bytes| Ok(Frame::data(bytes)));
+                    return Poll::Ready(if right {
+                        last
+                    } else {
+                        Some(Err(CutError::Wrong))
+                    });
                 }
             };
             // Trailers say nothing about a blob.
@@ -232,7 +274,10 @@ where
                 this.withheld = Some(bytes);
                 return Poll::Ready(Some(Ok(Frame::data(before))));
             }
-            this.withheld = this.withheld.take().or(Some(bytes).filter(|bytes| !bytes.is_empty()));
+            this.withheld = this
+                .withheld
+                .take()
+                .or(Some(bytes).filter(|bytes| !bytes.is_empty()));
         }
         Poll::Ready(None)
     }
@@ -242,8 +287,17 @@ where
     }
 
     fn size_hint(&self) -> SizeHint {
-        let withheld = [&self.withheld, &self.first].into_iter().flatten().map(|bytes| bytes.len() as u64).sum::<u64>();
-        self.body.size_hint().exact().map_or_else(SizeHint::default, |left| SizeHint::with_exact(left + withheld))
+        let withheld = [&self.withheld, &self.first]
+            .into_iter()
+            .flatten()
+            .map(|bytes| bytes.len() as u64)
+            .sum::<u64>();
+        self.body
+            .size_hint()
+            .exact()
+            .map_or_else(SizeHint::default, |left| {
+                SizeHint::with_exact(left + withheld)
+            })
     }
 }
 
@@ -275,8 +329,14 @@ mod tests {
         let ok = |text: &'static str| Ok(Bytes::from(text));
         let (whole, sent) = blob(Some("ab"), vec![ok("c"), ok(""), ok("de")], 5);
         assert_eq!((whole.unwrap(), sent), (Bytes::from("abcde"), 5));
-        assert!(matches!(blob(None, vec![ok("abc")], 5).0, Err(CutError::Short { missing: 2 })));
-        assert!(matches!(blob(None, vec![ok("abc"), ok("def")], 5).0, Err(CutError::Long)));
+        assert!(matches!(
+            blob(None, vec![ok("abc")], 5).0,
+            Err(CutError::Short { missing: 2 })
+        ));
+        assert!(matches!(
+            blob(None, vec![ok("abc"), ok("def")], 5).0,
+            Err(CutError::Long)
+        ));
         let (cut, sent) = blob(Some("ab"), vec![ok("c"), Err(PullError::Stopping)], 5);
         assert!(matches!(cut, Err(CutError::Source(_))));
         assert_eq!(sent, 3);
@@ -284,8 +344,18 @@ mod tests {
 
     #[test]
     fn a_passed_blob_is_cut_before_its_end_if_it_is_another() {
-        let digest: Digest = "sha256:88d4266fd4e6338d13b845fcf289579d209c897823b9217da3e161936f031589".parse().unwrap();
-        let frames = |last: &'static str| [Bytes::from("ab"), Bytes::new(), Bytes::from(last), Bytes::new()];
+        let digest: Digest =
+            "sha256:88d4266fd4e6338d13b845fcf289579d209c897823b9217da3e161936f031589"
+                .parse()
+                .unwrap();
+        let frames = |last: &'static str| {
+            [
+                Bytes::from("ab"),
+                Bytes::new(),
+                Bytes::from(last),
+                Bytes::new(),
+            ]
+        };
         let read = |last| {
             let frames = frames(last).map(|bytes| Ok::<_, BoxError>(Frame::data(bytes)));
             let mut body = CheckedBody::new(StreamBody::new(stream::iter(frames)), digest);

@@ -32,7 +32,13 @@ impl Proxy {
     ) -> Result<Response<AnswerBody>, Refusal> {
         let asked = head.clone();
         let answer = self.ask_for_manifest(head, &repository, digest).await;
-        self.or_remembered(&asked, &repository, &Question::plain(&repository, &digest.to_string()), answer).await
+        self.or_remembered(
+            &asked,
+            &repository,
+            &Question::plain(&repository, &digest.to_string()),
+            answer,
+        )
+        .await
     }
 
     async fn ask_for_manifest(
@@ -45,11 +51,23 @@ impl Proxy {
             let origin = BlobOrigin::of(&head);
             match self.authorizer.blob(&origin, repository, &digest).await {
                 Verdict::Granted { length, headers } if can_be_held(length, &headers) => {
-                    if let Some(answer) = self.held_manifest(&origin, repository, digest, length, headers).await? {
+                    if let Some(answer) = self
+                        .held_manifest(&origin, repository, digest, length, headers)
+                        .await?
+                    {
                         if self.authorizer.is_vouched_for(&origin, repository, &digest)
-                            && let Some(media_type) = known_type(answer.headers()).and_then(manifest::named)
+                            && let Some(media_type) =
+                                known_type(answer.headers()).and_then(manifest::named)
                         {
-                            self.remember(repository, &head.headers, Meaning { digest, media_type, length });
+                            self.remember(
+                                repository,
+                                &head.headers,
+                                Meaning {
+                                    digest,
+                                    media_type,
+                                    length,
+                                },
+                            );
                         }
                         return Ok(answer);
                     }
@@ -78,7 +96,13 @@ impl Proxy {
     ) -> Result<Response<AnswerBody>, Refusal> {
         let asked = head.clone();
         let answer = self.pass_manifest(head, &repository, |_| {}).await;
-        self.or_remembered(&asked, &repository, &Question::plain(&repository, &digest.to_string()), answer).await
+        self.or_remembered(
+            &asked,
+            &repository,
+            &Question::plain(&repository, &digest.to_string()),
+            answer,
+        )
+        .await
     }
 
     /// The manifest out of the swarm; none where the registry has to answer.
@@ -90,9 +114,17 @@ impl Proxy {
         length: u64,
         mut headers: HeaderMap,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
-        let Some(task) = self.blob_task(repository, digest) else { return Ok(None) };
+        let Some(task) = self.blob_task(repository, digest) else {
+            return Ok(None);
+        };
         // Without a client, since that is how layers are counted which are asked for one after the other.
-        let request = BlobRequest { task, length, origin: origin.clone(), range: 0..length, client: None };
+        let request = BlobRequest {
+            task,
+            length,
+            origin: origin.clone(),
+            range: 0..length,
+            client: None,
+        };
         let whole = match self.whole(request, length).await {
             Ok(whole) if whole.len() as u64 == length => whole,
             Ok(_) => return Ok(None),
@@ -103,10 +135,14 @@ impl Proxy {
             }
         };
         let said = known_type(&headers);
-        let Some(content_type) = said.or_else(|| manifest::own_type(&whole).and_then(super::pass::known)) else {
+        let Some(content_type) =
+            said.or_else(|| manifest::own_type(&whole).and_then(super::pass::known))
+        else {
             return Ok(None);
         };
-        let manifest = self.authorizer.note_held_manifest(origin, repository, &digest, content_type, &whole);
+        let manifest =
+            self.authorizer
+                .note_held_manifest(origin, repository, &digest, content_type, &whole);
         self.expect(repository, &origin.headers, &manifest);
         self.name_parts(digest, &whole);
         self.metrics.client_bytes.inc_by(length);
@@ -125,7 +161,9 @@ impl Proxy {
         let (first, mut rest) = self.open(request).await?;
         let mut whole = BytesMut::from(first.unwrap_or_default());
         while (whole.len() as u64) < length {
-            let Some(bytes) = rest.next().await else { break };
+            let Some(bytes) = rest.next().await else {
+                break;
+            };
             whole.extend_from_slice(&bytes?);
         }
         Ok(whole.freeze())

@@ -47,16 +47,27 @@ pub(super) struct First {
 
 impl First {
     /// The request to `registry`, if it is one.
-    pub(super) fn of(method: &Method, headers: &HeaderMap, registry: &str, path: &str) -> Option<Self> {
+    pub(super) fn of(
+        method: &Method,
+        headers: &HeaderMap,
+        registry: &str,
+        path: &str,
+    ) -> Option<Self> {
         let reads = *method == Method::GET || *method == Method::HEAD;
         let first = reads && !headers.contains_key(AUTHORIZATION);
-        first.then(|| Self { registry: registry.to_owned(), root: path.ends_with("/v2/") })
+        first.then(|| Self {
+            registry: registry.to_owned(),
+            root: path.ends_with("/v2/"),
+        })
     }
 }
 
 impl Challenges {
     pub(super) fn new(policy: WhenRegistryDown) -> Self {
-        Self { policy, said: Mutex::new(LruCache::new(REGISTRIES_MAX)) }
+        Self {
+            policy,
+            said: Mutex::new(LruCache::new(REGISTRIES_MAX)),
+        }
     }
 
     /// Notes what came of a request, or answers in the place of a registry that is down.
@@ -69,8 +80,12 @@ impl Challenges {
             return self.again(first).map_or(came, Ok);
         }
         let Ok(answer) = &came else { return came };
-        let challenges: Vec<HeaderValue> =
-            answer.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(without_scope).collect();
+        let challenges: Vec<HeaderValue> = answer
+            .headers()
+            .get_all(WWW_AUTHENTICATE)
+            .iter()
+            .filter_map(without_scope)
+            .collect();
         let asks = answer.status() == StatusCode::UNAUTHORIZED && !challenges.is_empty();
         let open = first.root && answer.status() == StatusCode::OK;
         if asks || open {
@@ -98,10 +113,16 @@ impl Challenges {
             return None;
         }
         let mut answer = Response::new(body::full("{}"));
-        answer.headers_mut().insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
+        answer
+            .headers_mut()
+            .insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
         if !open {
             *answer.status_mut() = StatusCode::UNAUTHORIZED;
-            answer.headers_mut().extend(said.challenges.into_iter().map(|challenge| (WWW_AUTHENTICATE, challenge)));
+            answer.headers_mut().extend(
+                said.challenges
+                    .into_iter()
+                    .map(|challenge| (WWW_AUTHENTICATE, challenge)),
+            );
         }
         Some(answer)
     }
@@ -118,7 +139,9 @@ fn without_scope(challenge: &HeaderValue) -> Option<HeaderValue> {
 pub(super) fn is_down(came: &Result<Response<AnswerBody>, Refusal>) -> bool {
     match came {
         Ok(answer) => is_out(answer.status()),
-        Err(Refusal::Upstream { fault, .. }) => matches!(fault, Fault::Unreachable | Fault::Busy { .. }),
+        Err(Refusal::Upstream { fault, .. }) => {
+            matches!(fault, Fault::Unreachable | Fault::Busy { .. })
+        }
         Err(refusal) => matches!(refusal, Refusal::Unavailable(_)),
     }
 }

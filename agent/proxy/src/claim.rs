@@ -22,13 +22,18 @@ impl Proxy {
             return Some(TaskId::blob(digest));
         }
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
-        hasher.update(repository.registry.as_bytes()).update(b"/").update(repository.name.as_bytes());
+        hasher
+            .update(repository.registry.as_bytes())
+            .update(b"/")
+            .update(repository.name.as_bytes());
         claimed(digest, &hasher)
     }
 
     /// Whether the operator named a registry, which is `scheme://host:port`.
     pub(super) fn is_named(&self, registry: &str) -> bool {
-        let address = registry.split_once("://").and_then(|(_, address)| Endpoint::parse(address, None).ok());
+        let address = registry
+            .split_once("://")
+            .and_then(|(_, address)| Endpoint::parse(address, None).ok());
         address.is_some_and(|address| self.names(&address))
     }
 }

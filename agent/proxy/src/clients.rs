@@ -115,7 +115,11 @@ mod tests {
                 client.read_to_end(&mut whole).await.unwrap();
                 assert_eq!(whole.len(), ANSWER.len());
             }
-            assert!((80..120).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
+            assert!(
+                (80..120).contains(&start.elapsed().as_secs()),
+                "{:?}",
+                start.elapsed()
+            );
             stop.cancel();
             still
         };

@@ -55,16 +55,24 @@ impl Proxy {
         mut request: Request<Incoming>,
         arrival: &Arrival,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        let Some(slot) = &arrival.upgrade else { return Err(Refusal::Malformed("a tunnel has no tunnels inside")) };
+        let Some(slot) = &arrival.upgrade else {
+            return Err(Refusal::Malformed("a tunnel has no tunnels inside"));
+        };
         let address = target(request.uri())?;
         let upgrade = hyper::upgrade::on(&mut request);
-        if self.hijack.as_ref().is_some_and(|hijack| hijack.covers(&address)) {
+        if self
+            .hijack
+            .as_ref()
+            .is_some_and(|hijack| hijack.covers(&address))
+        {
             slot.leave(upgrade, Upgrade::Hijack(address));
             return Ok(respond::connected());
         }
         let from_here = arrival.trusted && !PORTS_CLOSED.contains(&address.port());
         if !from_here && !self.names(&address) {
-            return Err(Refusal::Forbidden { host: address.to_string() });
+            return Err(Refusal::Forbidden {
+                host: address.to_string(),
+            });
         }
         let far = self.dial(&address).await?;
         let passed = self.metrics.tunnel(&address.authority(&Scheme::HTTPS));
@@ -73,8 +81,17 @@ impl Proxy {
     }
 
     async fn dial(&self, address: &Endpoint) -> Result<Link, Refusal> {
-        let failed = |fault, source| Refusal::Upstream { host: address.to_string(), fault, source };
-        match timeout(DIAL_TIMEOUT, self.upstream.dial(address.host(), address.port())).await {
+        let failed = |fault, source| Refusal::Upstream {
+            host: address.to_string(),
+            fault,
+            source,
+        };
+        match timeout(
+            DIAL_TIMEOUT,
+            self.upstream.dial(address.host(), address.port()),
+        )
+        .await
+        {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err(error)) => Err(failed(Fault::of(&error), error.into())),
             Err(late) => Err(failed(Fault::Unreachable, late.into())),
@@ -101,15 +118,25 @@ impl Proxy {
         }
     }
 
-    async fn hijacked<I>(self: &Arc<Self>, client: I, host: Endpoint, arrival: Arrival, stop: &CancellationToken)
-    where
+    async fn hijacked<I>(
+        self: &Arc<Self>,
+        client: I,
+        host: Endpoint,
+        arrival: Arrival,
+        stop: &CancellationToken,
+    ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         // A tunnel is only marked for this where something is hijacked.
         let Some(hijack) = &self.hijack else { return };
         match hijack.accept(client, &host).await {
             Ok(client) => {
-                let arrival = Arrival { remote: None, hijacked: Some(host), upgrade: None, ..arrival };
+                let arrival = Arrival {
+                    remote: None,
+                    hijacked: Some(host),
+                    upgrade: None,
+                    ..arrival
+                };
                 if speaks_http2(&client) {
                     self.streams(client, arrival, stop).await;
                 } else {
@@ -119,7 +146,11 @@ impl Proxy {
             Err(error) => {
                 self.metrics.client_refusals.inc();
                 if matches!(&error, HijackError::Tls(error) if error.is_distrust()) {
-                    let asked = Asked { host: host.authority(&Scheme::HTTPS), name: String::new(), is_image: true };
+                    let asked = Asked {
+                        host: host.authority(&Scheme::HTTPS),
+                        name: String::new(),
+                        is_image: true,
+                    };
                     self.metrics.misses.note(&asked, Miss::Distrusted, "");
                 }
                 tracing::info!(%host, error = %chain(&error), "a client's TLS could not be ended here");
@@ -131,8 +162,12 @@ impl Proxy {
 /// Where a CONNECT wants to go.
 fn target(uri: &Uri) -> Result<Endpoint, Refusal> {
     // A URL has an authority too, and is not what a tunnel is asked for by.
-    let authority = uri.authority().filter(|_| uri.scheme().is_none()).map_or("", |authority| authority.as_str());
-    Endpoint::parse(authority, None).map_err(|_| Refusal::Malformed("CONNECT names a host and a port"))
+    let authority = uri
+        .authority()
+        .filter(|_| uri.scheme().is_none())
+        .map_or("", |authority| authority.as_str());
+    Endpoint::parse(authority, None)
+        .map_err(|_| Refusal::Malformed("CONNECT names a host and a port"))
 }
 
 /// The way to what is private to `proxy`, for the targets in `fuzz/`.
@@ -186,7 +221,10 @@ struct Moved {
 
 impl Moved {
     fn new() -> Self {
-        Self { start: Instant::now(), last: AtomicU64::new(0) }
+        Self {
+            start: Instant::now(),
+            last: AtomicU64::new(0),
+        }
     }
 
     fn note(&self) {

@@ -19,8 +19,8 @@ use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, FileVersion, strip_hop_by_hop};
 use futures_util::{StreamExt as _, stream};
 use http::header::{
-    ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_MATCH, IF_MODIFIED_SINCE,
-    IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, LAST_MODIFIED, VARY,
+    ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, IF_MATCH,
+    IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, LAST_MODIFIED, VARY,
 };
 use http::request::Parts;
 use http::{HeaderName, Response, StatusCode};
@@ -62,12 +62,17 @@ pub(super) struct Said {
 impl Said {
     /// A digest, and nothing else.
     pub(super) fn digest(digest: Digest) -> Self {
-        Self { digest: Some(digest), ..Self::default() }
+        Self {
+            digest: Some(digest),
+            ..Self::default()
+        }
     }
 
     /// Takes the mark out of a request that has one.
     pub(super) fn take(headers: &mut HeaderMap) -> Result<Option<Self>, Refusal> {
-        let Some(form) = headers.remove(&FILE_MARK) else { return Ok(None) };
+        let Some(form) = headers.remove(&FILE_MARK) else {
+            return Ok(None);
+        };
         let mut said = Self::default();
         for (name, value) in form_urlencoded::parse(form.as_bytes()) {
             match &*name {
@@ -87,7 +92,11 @@ impl Said {
 
 /// The names in a filter.
 fn parameters(filter: &str) -> Vec<String> {
-    filter.split('&').filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    filter
+        .split('&')
+        .filter(|name| !name.is_empty())
+        .map(str::to_owned)
+        .collect()
 }
 
 impl Proxy {
@@ -102,7 +111,11 @@ impl Proxy {
     ) -> Result<Response<AnswerBody>, Refusal> {
         let wanted = wanted(&head.headers);
         let usual = matches!(wanted, Wanted::Whole | Wanted::One(_));
-        if !usual || CONDITIONS.iter().any(|name| head.headers.contains_key(name)) {
+        if !usual
+            || CONDITIONS
+                .iter()
+                .any(|name| head.headers.contains_key(name))
+        {
             return self.pass_by(head, Miss::Unusual).await;
         }
         let mut origin = BlobOrigin::of(&head);
@@ -110,7 +123,9 @@ impl Proxy {
             Verdict::Granted { length, headers } => (Some(length), headers),
             Verdict::Unmeasured { headers } => (None, headers),
             // Credentials may be good for the client's own request alone: some sign its method and its range.
-            Verdict::Refused(answer) if answer.status() == StatusCode::FORBIDDEN => return self.pass_bare(head).await,
+            Verdict::Refused(answer) if answer.status() == StatusCode::FORBIDDEN => {
+                return self.pass_bare(head).await;
+            }
             Verdict::Refused(answer) => return Ok(respond::pass_on(answer)),
             Verdict::PassThrough => return self.pass_by(head, Miss::Unsuited).await,
             Verdict::Unavailable(error) => return Err(Refusal::Unavailable(error)),
@@ -126,12 +141,17 @@ impl Proxy {
         }
         let marked = said.is_some();
         let ruled = parameters(filter.unwrap_or_default());
-        let mut said = said.unwrap_or_else(|| Said { filter: ruled.clone(), ..Said::default() });
+        let mut said = said.unwrap_or_else(|| Said {
+            filter: ruled.clone(),
+            ..Said::default()
+        });
         said.is_by_rule = said.filter == ruled;
         origin.version = FileVersion::of(&headers);
         let Some(length) = length else {
             let name = name::of(&origin, &said, &headers, None).filter(|_| wanted == Wanted::Whole);
-            let Some(name) = name else { return self.pass_by(head, Miss::Unsuited).await };
+            let Some(name) = name else {
+                return self.pass_by(head, Miss::Unsuited).await;
+            };
             return self.deliver_unmeasured(head, name, origin, headers).await;
         };
         let Some(task) = name::of(&origin, &said, &headers, Some(length)) else {
@@ -141,7 +161,18 @@ impl Proxy {
             // The digest says more than a validator, which some sources name in answers to HEAD alone.
             origin.version = None;
         }
-        match self.try_swarm(&head.headers, Found { task, length, headers, origin }).await? {
+        match self
+            .try_swarm(
+                &head.headers,
+                Found {
+                    task,
+                    length,
+                    headers,
+                    origin,
+                },
+            )
+            .await?
+        {
             Ok(answer) if marked => Ok(self.with_progress(answer, task)),
             Ok(answer) => Ok(answer),
             Err(miss) => self.pass_by(head, miss).await,
@@ -152,7 +183,12 @@ impl Proxy {
     pub(super) async fn try_swarm(
         &self,
         client: &HeaderMap,
-        Found { task, length, headers, origin }: Found,
+        Found {
+            task,
+            length,
+            headers,
+            origin,
+        }: Found,
     ) -> Result<Result<Response<AnswerBody>, Miss>, Refusal> {
         let wanted = wanted(client);
         if length < LENGTH_MIN {
@@ -161,13 +197,32 @@ impl Proxy {
         if !matches!(wanted, Wanted::Whole | Wanted::One(_)) {
             return Ok(Err(Miss::Unusual));
         }
-        let wanted = if is_of_this_version(client, &headers) { wanted } else { Wanted::Whole };
+        let wanted = if is_of_this_version(client, &headers) {
+            wanted
+        } else {
+            Wanted::Whole
+        };
         let part = parts(&wanted, length)?.into_iter().next();
         let range = part.clone().unwrap_or(0..length);
         let missing = range.end - range.start;
-        let request = BlobRequest { task, length, origin, range, client: None };
+        let request = BlobRequest {
+            task,
+            length,
+            origin,
+            range,
+            client: None,
+        };
         match first_bytes(self.blobs.clone().open_file(request), missing).await {
-            Ok((first, rest)) => Ok(Ok(self.delivered(Delivery { task, length, headers, part }, first, rest))),
+            Ok((first, rest)) => Ok(Ok(self.delivered(
+                Delivery {
+                    task,
+                    length,
+                    headers,
+                    part,
+                },
+                first,
+                rest,
+            ))),
             Err(error @ PullError::Poisoned) => Err(Refusal::Wrong(error.into())),
             Err(error) => {
                 self.left_to_source(&task, &error);
@@ -213,9 +268,15 @@ impl Proxy {
     }
 
     /// Tells a client where it may see how far its task is.
-    pub(super) fn with_progress(&self, mut answer: Response<AnswerBody>, task: TaskId) -> Response<AnswerBody> {
+    pub(super) fn with_progress(
+        &self,
+        mut answer: Response<AnswerBody>,
+        task: TaskId,
+    ) -> Response<AnswerBody> {
         let progress = self.admin.and_then(|admin| progress(admin, task));
-        answer.headers_mut().extend(progress.map(|progress| (FILE_PROGRESS, progress)));
+        answer
+            .headers_mut()
+            .extend(progress.map(|progress| (FILE_PROGRESS, progress)));
         answer
     }
 
@@ -242,22 +303,35 @@ pub(super) fn name(origin: &BlobOrigin, headers: &HeaderMap, length: u64) -> Opt
 /// Whether an answer is a page of the web. Its links are relative to where the source has led, so the client has to be led there; and
 /// compressed it is smaller than what the swarm would carry.
 fn is_page(headers: &HeaderMap) -> bool {
-    headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().to_ascii_lowercase().starts_with(b"text/html"))
+    headers.get(CONTENT_TYPE).is_some_and(|kind| {
+        kind.as_bytes()
+            .to_ascii_lowercase()
+            .starts_with(b"text/html")
+    })
 }
 
 /// Whether the source would give this client text in compressed form, which is a fraction of what the swarm would carry.
 fn is_compressed_for(client: &HeaderMap, headers: &HeaderMap) -> bool {
-    let has = |headers: &HeaderMap, name, word| name::list(headers, &name).any(|value| value.contains(word));
-    let is_text =
-        ["text/", "json", "xml", "javascript", "yaml"].into_iter().any(|word| has(headers, CONTENT_TYPE, word));
+    let has = |headers: &HeaderMap, name, word| {
+        name::list(headers, &name).any(|value| value.contains(word))
+    };
+    let is_text = ["text/", "json", "xml", "javascript", "yaml"]
+        .into_iter()
+        .any(|word| has(headers, CONTENT_TYPE, word));
     is_text && has(headers, VARY, "accept-encoding") && has(client, ACCEPT_ENCODING, "gzip")
 }
 
 /// Whether the client's `If-Match` holds (RFC 9110, 13.1.1), if it has one. Where it does not, the source says so.
 fn is_matched(client: &HeaderMap, headers: &HeaderMap) -> bool {
-    let tag = headers.get(ETAG).and_then(|tag| tag.to_str().ok()).filter(|tag| tag.starts_with('"'));
-    let names =
-        |wanted: &HeaderValue| wanted.to_str().is_ok_and(|wanted| wanted.split(',').any(|one| Some(one.trim()) == tag));
+    let tag = headers
+        .get(ETAG)
+        .and_then(|tag| tag.to_str().ok())
+        .filter(|tag| tag.starts_with('"'));
+    let names = |wanted: &HeaderValue| {
+        wanted
+            .to_str()
+            .is_ok_and(|wanted| wanted.split(',').any(|one| Some(one.trim()) == tag))
+    };
     let mut wanted = client.get_all(IF_MATCH).iter().peekable();
     wanted.peek().is_none() || wanted.any(names)
 }
@@ -280,7 +354,9 @@ fn progress(admin: SocketAddr, task: TaskId) -> Option<HeaderValue> {
         std::net::Ipv6Addr::LOCALHOST.into()
     };
     let admin = SocketAddr::new(ip, admin.port());
-    format!("http://{admin}/api/v1/tasks/{task}").try_into().ok()
+    format!("http://{admin}/api/v1/tasks/{task}")
+        .try_into()
+        .ok()
 }
 
 #[cfg(test)]
@@ -291,32 +367,56 @@ mod tests {
     #[test]
     fn text_is_left_to_a_source_that_compresses_it_for_this_client() {
         for (accepted, kind, varies, expected) in [
-            ("br, gzip", "application/json", "Origin, Accept-Encoding", true),
+            (
+                "br, gzip",
+                "application/json",
+                "Origin, Accept-Encoding",
+                true,
+            ),
             ("identity", "application/json", "Accept-Encoding", false),
             ("gzip", "application/zip", "Accept-Encoding", false),
             ("gzip", "text/plain", "Origin", false),
         ] {
             let client = HeaderMap::from_iter([(ACCEPT_ENCODING, accepted.parse().unwrap())]);
-            let headers =
-                HeaderMap::from_iter([(CONTENT_TYPE, kind.parse().unwrap()), (VARY, varies.parse().unwrap())]);
-            assert_eq!(is_compressed_for(&client, &headers), expected, "{accepted}; {kind}; {varies}");
+            let headers = HeaderMap::from_iter([
+                (CONTENT_TYPE, kind.parse().unwrap()),
+                (VARY, varies.parse().unwrap()),
+            ]);
+            assert_eq!(
+                is_compressed_for(&client, &headers),
+                expected,
+                "{accepted}; {kind}; {varies}"
+            );
         }
     }
 
     #[test]
     fn a_mark_is_read_and_goes_no_further() {
         let hex = "ab".repeat(32);
-        let form = format!("filter=Expires%26Signature&identifier=a%26b+%C3%A9&digest=sha256%3A{hex}&later=1");
+        let form = format!(
+            "filter=Expires%26Signature&identifier=a%26b+%C3%A9&digest=sha256%3A{hex}&later=1"
+        );
         let mut headers: HeaderMap = [(FILE_MARK, form.parse().unwrap())].into_iter().collect();
         let said = Said::take(&mut headers).unwrap().unwrap();
         let digest = Some(format!("sha256:{hex}").parse().unwrap());
         let filter = vec!["Expires".to_owned(), "Signature".to_owned()];
-        assert_eq!(said, Said { filter, is_by_rule: false, identifier: "a&b é".to_owned(), digest });
+        assert_eq!(
+            said,
+            Said {
+                filter,
+                is_by_rule: false,
+                identifier: "a&b é".to_owned(),
+                digest
+            }
+        );
         assert!(headers.is_empty() && Said::take(&mut headers).unwrap().is_none());
         let file = TaskId::file([1; 32]).digest().to_string();
         for wrong in ["digest=md5%3Aab", "digest=", &format!("digest={file}")] {
             headers.insert(FILE_MARK, wrong.parse().unwrap());
-            assert!(matches!(Said::take(&mut headers), Err(Refusal::Digest)), "{wrong}");
+            assert!(
+                matches!(Said::take(&mut headers), Err(Refusal::Digest)),
+                "{wrong}"
+            );
         }
     }
 
@@ -330,7 +430,10 @@ mod tests {
             ("10.0.0.1:1", "10.0.0.1:1"),
         ] {
             let url = progress(admin.parse().unwrap(), task).unwrap();
-            assert_eq!(url.to_str().unwrap(), format!("http://{host}/api/v1/tasks/{task}"));
+            assert_eq!(
+                url.to_str().unwrap(),
+                format!("http://{host}/api/v1/tasks/{task}")
+            );
         }
     }
 }

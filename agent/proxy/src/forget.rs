@@ -16,23 +16,41 @@ impl Proxy {
     ///
     /// The registry may have been asked over HTTP or HTTPS, by another of its names, or through what stands before it.
     pub async fn forget_tag(&self, image: &str) -> bool {
-        let named = image.split_once('/').and_then(|(host, rest)| Some((host, rest.rsplit_once(':')?)));
-        let Some((host, (name, tag))) = named else { return false };
+        let named = image
+            .split_once('/')
+            .and_then(|(host, rest)| Some((host, rest.rsplit_once(':')?)));
+        let Some((host, (name, tag))) = named else {
+            return false;
+        };
         let path = format!("/v2/{name}/manifests/{tag}");
         let mirrored = format!("{path}?ns={host}").parse().ok();
-        let mirrored = mirrored.and_then(|asked| self.mirror.meant(&asked, &HeaderMap::new(), None).ok());
-        let direct = names_of(host).flat_map(|host| ["https", "http"].map(|scheme| format!("{scheme}://{host}{path}")));
-        let urls = direct.filter_map(|url| url.parse().ok()).chain(mirrored.map(|mirrored| mirrored.url));
+        let mirrored =
+            mirrored.and_then(|asked| self.mirror.meant(&asked, &HeaderMap::new(), None).ok());
+        let direct = names_of(host)
+            .flat_map(|host| ["https", "http"].map(|scheme| format!("{scheme}://{host}{path}")));
+        let urls = direct
+            .filter_map(|url| url.parse().ok())
+            .chain(mirrored.map(|mirrored| mirrored.url));
         let repositories: BTreeSet<Repository> = urls.filter_map(|url| repository(&url)).collect();
-        join_all(repositories.iter().map(|repository| self.tags.forget(repository, tag))).await;
+        join_all(
+            repositories
+                .iter()
+                .map(|repository| self.tags.forget(repository, tag)),
+        )
+        .await;
         !repositories.is_empty()
     }
 }
 
 /// Where a tag is asked for with this URL; none if it is asked for otherwise.
 fn repository(url: &Uri) -> Option<Repository> {
-    let Route::Manifest { name, digest: None } = route::route(url.path()) else { return None };
+    let Route::Manifest { name, digest: None } = route::route(url.path()) else {
+        return None;
+    };
     let scheme = url.scheme()?;
     let address = Endpoint::parse(url.authority()?.as_str(), Some(implied_port(scheme))).ok()?;
-    Some(Repository { registry: format!("{scheme}://{address}"), name })
+    Some(Repository {
+        registry: format!("{scheme}://{address}"),
+        name,
+    })
 }

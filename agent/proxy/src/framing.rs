@@ -27,7 +27,11 @@ pub(super) fn is_last<B>(request: &Request<B>) -> bool {
 
 /// Makes one header of the cookies that HTTP/2 may send apart and HTTP/1.1 may not (RFC 9113, section 8.2.3).
 pub(super) fn join_cookies(headers: &mut HeaderMap) {
-    let crumbs: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    let crumbs: Vec<&[u8]> = headers
+        .get_all(COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
     if crumbs.len() < 2 {
         return;
     }
@@ -45,11 +49,19 @@ pub(super) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
     }
     host(request.version(), request.headers())?;
     // HTTP/1.1 has made one of those that are the same, and HTTP/2 goes by the first.
-    if request.headers().get_all(CONTENT_LENGTH).iter().nth(1).is_some() {
+    if request
+        .headers()
+        .get_all(CONTENT_LENGTH)
+        .iter()
+        .nth(1)
+        .is_some()
+    {
         return Err(Refusal::Malformed("a request has at most one length"));
     }
     let mut codings = request.headers().get_all(TRANSFER_ENCODING).iter();
-    let chunks = codings.next().is_none_or(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked"));
+    let chunks = codings
+        .next()
+        .is_none_or(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked"));
     if !chunks || codings.next().is_some() {
         // Passed on without its name, a coding would become a part of the body.
         return Err(Refusal::Malformed("chunked is the only transfer coding"));
@@ -66,9 +78,16 @@ fn host(version: Version, headers: &HeaderMap) -> Result<(), Refusal> {
     let good = match (hosts.next(), hosts.next()) {
         (None, _) => version != Version::HTTP_11,
         (Some(host), None) => {
-            host.is_empty() || host.to_str().is_ok_and(|text| Endpoint::parse(text, Some(443)).is_ok())
+            host.is_empty()
+                || host
+                    .to_str()
+                    .is_ok_and(|text| Endpoint::parse(text, Some(443)).is_ok())
         }
         (Some(_), Some(_)) => false,
     };
-    if good { Ok(()) } else { Err(Refusal::Malformed("a request has exactly one Host header")) }
+    if good {
+        Ok(())
+    } else {
+        Err(Refusal::Malformed("a request has exactly one Host header"))
+    }
 }

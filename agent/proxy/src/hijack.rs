@@ -58,16 +58,26 @@ impl Hijack {
             Some(authority) => Shown::Leaves(Box::new(authority)),
             None => Shown::Certificate(Identity::inside(settings.pair.clone())?),
         };
-        Ok(Self { hosts: settings.hosts.clone(), shown, distrust: Distrust::new() })
+        Ok(Self {
+            hosts: settings.hosts.clone(),
+            shown,
+            distrust: Distrust::new(),
+        })
     }
 
     /// Whether TLS to that address ends here.
     pub(super) fn covers(&self, address: &Endpoint) -> bool {
-        self.hosts.iter().any(|pattern| address.is_meant_by(pattern))
+        self.hosts
+            .iter()
+            .any(|pattern| address.is_meant_by(pattern))
     }
 
     /// Takes the handshake of a client whose tunnel leads to `host`. One who does not trust the certificate is told of in the log.
-    pub(super) async fn accept<I>(&self, io: I, host: &Endpoint) -> Result<TlsStream<I>, HijackError>
+    pub(super) async fn accept<I>(
+        &self,
+        io: I,
+        host: &Endpoint,
+    ) -> Result<TlsStream<I>, HijackError>
     where
         I: AsyncRead + AsyncWrite + Unpin,
     {

@@ -14,8 +14,8 @@ use darter_config::WhenRegistryDown;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{BlobOrigin, FileVersion, OriginError, ProxyBody, resolve, strip_hop_by_hop};
 use http::header::{
-    ACCEPT, ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HOST, HeaderMap,
-    HeaderValue, IF_RANGE, LINK, LOCATION, RANGE, SET_COOKIE,
+    ACCEPT, ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG,
+    HOST, HeaderMap, HeaderValue, IF_RANGE, LINK, LOCATION, RANGE, SET_COOKIE,
 };
 use http::request::Parts;
 use http::uri::{PathAndQuery, Uri};
@@ -43,8 +43,11 @@ const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
 const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 
 /// By these clients find the hub's other protocol, which goes past the agent.
-const HINTS: [HeaderName; 3] =
-    [LINK, HeaderName::from_static("x-xet-hash"), HeaderName::from_static("x-xet-refresh-route")];
+const HINTS: [HeaderName; 3] = [
+    LINK,
+    HeaderName::from_static("x-xet-hash"),
+    HeaderName::from_static("x-xet-refresh-route"),
+];
 
 /// Clients refuse larger files over plain HTTP, so these go the other way.
 const BYTES_MAX: u64 = 50_000_000_000;
@@ -80,7 +83,9 @@ impl File {
     /// What tells this version from others, where the hub names no SHA-256.
     fn version(&self) -> Option<FileVersion> {
         let tag = self.headers.get(ETAG).filter(|_| self.is_fixed);
-        tag.cloned().map(FileVersion::Fixed).or_else(|| FileVersion::of(&self.headers))
+        tag.cloned()
+            .map(FileVersion::Fixed)
+            .or_else(|| FileVersion::of(&self.headers))
     }
 }
 
@@ -88,13 +93,19 @@ impl Hub {
     /// Checks the URL, whose path stands before the hub's own.
     pub(super) fn new(url: &Uri, when_down: WhenRegistryDown) -> Result<Self, MirrorError> {
         Remote::of(url)?;
-        Ok(Self { url: url.clone(), seen: Seen::new(), when_down })
+        Ok(Self {
+            url: url.clone(),
+            seen: Seen::new(),
+            when_down,
+        })
     }
 
     /// The task of a file with that digest. Who may write to one repository can claim any digest there, so each is a source of its own.
     fn task(&self, file: &Uri, digest: Digest) -> Option<TaskId> {
         let mut source = blake3::Hasher::new_derive_key(CONTEXT);
-        source.update(self.url.to_string().as_bytes()).update(repository(file.path()).as_bytes());
+        source
+            .update(self.url.to_string().as_bytes())
+            .update(repository(file.path()).as_bytes());
         claim::claimed(digest, &source)
     }
 
@@ -106,7 +117,9 @@ impl Hub {
 
     /// The hub's own path in a URL of its host.
     fn path<'a>(&self, url: &'a Uri) -> &'a str {
-        url.path().strip_prefix(self.url.path().trim_end_matches('/')).unwrap_or(url.path())
+        url.path()
+            .strip_prefix(self.url.path().trim_end_matches('/'))
+            .unwrap_or(url.path())
     }
 
     fn is_file(&self, url: &Uri) -> bool {
@@ -115,17 +128,35 @@ impl Hub {
     }
 
     /// What a request means that came over `scheme`; none if it is not for the hub.
-    pub(super) fn request(&self, request: &Request<Incoming>, scheme: &str) -> Option<Result<Mirrored, Refusal>> {
+    pub(super) fn request(
+        &self,
+        request: &Request<Incoming>,
+        scheme: &str,
+    ) -> Option<Result<Mirrored, Refusal>> {
         let uri = request.uri();
-        let rest = uri.path().strip_prefix(PREFIX).filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
+        let rest = uri
+            .path()
+            .strip_prefix(PREFIX)
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
         let folder = self.url.path().trim_end_matches('/');
-        let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let query = uri
+            .query()
+            .map(|query| format!("?{query}"))
+            .unwrap_or_default();
         let mut parts = self.url.clone().into_parts();
-        parts.path_and_query =
-            PathAndQuery::try_from(format!("{folder}{}{query}", if rest.is_empty() { "/" } else { rest })).ok();
-        let url = Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path cannot be asked for"));
+        parts.path_and_query = PathAndQuery::try_from(format!(
+            "{folder}{}{query}",
+            if rest.is_empty() { "/" } else { rest }
+        ))
+        .ok();
+        let url =
+            Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path cannot be asked for"));
         // Clients ask for the next page of a list by its whole URL.
-        let here = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+        let here = request
+            .headers()
+            .get(HOST)
+            .and_then(|host| host.to_str().ok())
+            .unwrap_or_default();
         Some(url.map(|url| Mirrored::below(format!("{scheme}://{here}{PREFIX}"), url, folder)))
     }
 }
@@ -151,14 +182,24 @@ impl Proxy {
         }
         let is_listing = listing::is(hub.path(&head.uri));
         if is_listing {
-            head.headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+            head.headers
+                .insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         }
         let request = upstream_request(head, body);
-        if is_listing { self.hub_listing(request).await } else { self.pass(request).await }
+        if is_listing {
+            self.hub_listing(request).await
+        } else {
+            self.pass(request).await
+        }
     }
 
     /// Answers a request for a file. `marked`: the client wants to see how far it is.
-    pub(super) async fn hub_file(&self, hub: &Hub, head: Parts, marked: bool) -> Result<Response<AnswerBody>, Refusal> {
+    pub(super) async fn hub_file(
+        &self,
+        hub: &Hub,
+        head: Parts,
+        marked: bool,
+    ) -> Result<Response<AnswerBody>, Refusal> {
         let gets = head.method == Method::GET;
         let known = if gets { hub.seen.lately(&head) } else { None };
         let file = match known {
@@ -171,21 +212,37 @@ impl Proxy {
         if !gets {
             let mut answer = Response::new(body::full(""));
             *answer.headers_mut() = file.headers;
-            answer.headers_mut().insert(CONTENT_LENGTH, file.length.into());
+            answer
+                .headers_mut()
+                .insert(CONTENT_LENGTH, file.length.into());
             return Ok(answer);
         }
         let mut headers = head.headers.clone();
         ask_for_the_file(&mut headers);
         // The digest says more than a validator.
-        let version = if file.digest.is_some() { None } else { file.version() };
-        let origin = BlobOrigin { url: file.url.clone(), headers, version, part: None };
+        let version = if file.digest.is_some() {
+            None
+        } else {
+            file.version()
+        };
+        let origin = BlobOrigin {
+            url: file.url.clone(),
+            headers,
+            version,
+            part: None,
+        };
         let task = match file.digest {
             Some(digest) => hub.task(&file.url, digest),
             None => file::name(&origin, &file.headers, file.length),
         };
         let miss = match task {
             Some(task) => {
-                let found = Found { task, length: file.length, headers: file.headers.clone(), origin: origin.clone() };
+                let found = Found {
+                    task,
+                    length: file.length,
+                    headers: file.headers.clone(),
+                    origin: origin.clone(),
+                };
                 match self.try_swarm(&head.headers, found).await? {
                     Ok(answer) if marked => return Ok(self.with_progress(answer, task)),
                     Ok(answer) => return Ok(answer),
@@ -194,7 +251,11 @@ impl Proxy {
             }
             None => Miss::Unsuited,
         };
-        Ok(missed::marked(self.read_from_hub(&head, &origin, file).await?, miss, ""))
+        Ok(missed::marked(
+            self.read_from_hub(&head, &origin, file).await?,
+            miss,
+            "",
+        ))
     }
 
     /// Gives the client a file from wherever the hub leads.
@@ -205,14 +266,23 @@ impl Proxy {
         file: File,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let mut origin = origin.clone();
-        let ranges = [RANGE, IF_RANGE].map(|name| head.headers.get(&name).map(|value| (name, value.clone())));
+        let ranges = [RANGE, IF_RANGE]
+            .map(|name| head.headers.get(&name).map(|value| (name, value.clone())));
         origin.headers.extend(ranges.into_iter().flatten());
         let unread = |error: OriginError| Refusal::Upstream {
             host: origin.url.host().unwrap_or_default().to_owned(),
-            fault: if error.is_down() { Fault::Unreachable } else { Fault::Broken },
+            fault: if error.is_down() {
+                Fault::Unreachable
+            } else {
+                Fault::Broken
+            },
             source: error.into(),
         };
-        let asked = self.upstream.get(&Method::GET, &origin.url, origin.headers.clone()).await.map_err(unread)?;
+        let asked = self
+            .upstream
+            .get(&Method::GET, &origin.url, origin.headers.clone())
+            .await
+            .map_err(unread)?;
         let mut answer = asked.response;
         strip_hop_by_hop(answer.headers_mut());
         if answer.status().is_success() {
@@ -241,9 +311,19 @@ impl Proxy {
             let request = Request::from_parts(question.clone(), ProxyBody::empty());
             let answer = match self.exchange(request).await {
                 // Whom the hub has let in keeps what the cluster has.
-                Err(refusal @ Refusal::Upstream { fault: Fault::Unreachable, .. }) => {
-                    let file = hub.seen.while_down(head).filter(|_| hub.when_down != WhenRegistryDown::Deny);
-                    return file.map(|file| Described::File(Box::new(file))).ok_or(refusal);
+                Err(
+                    refusal @ Refusal::Upstream {
+                        fault: Fault::Unreachable,
+                        ..
+                    },
+                ) => {
+                    let file = hub
+                        .seen
+                        .while_down(head)
+                        .filter(|_| hub.when_down != WhenRegistryDown::Deny);
+                    return file
+                        .map(|file| Described::File(Box::new(file)))
+                        .ok_or(refusal);
                 }
                 answer => answer?,
             };
@@ -255,14 +335,19 @@ impl Proxy {
                 return Ok(Described::File(Box::new(file)));
             }
             let next = headers.get(LOCATION).filter(|_| status.is_redirection());
-            let next = next.and_then(|location| resolve(&question.uri, location.to_str().ok()?).ok());
+            let next =
+                next.and_then(|location| resolve(&question.uri, location.to_str().ok()?).ok());
             match next {
                 Some(next) if self.is_same_origin(&next, &question.uri) => question.uri = next,
                 _ => return self.leave_to_hub(head, answer).await.map(Described::Answer),
             }
         }
         let host = head.uri.host().unwrap_or_default().to_owned();
-        Err(Refusal::Upstream { host, fault: Fault::Broken, source: "it redirects without an end".into() })
+        Err(Refusal::Upstream {
+            host,
+            fault: Fault::Broken,
+            source: "it redirects without an end".into(),
+        })
     }
 
     fn is_same_origin(&self, one: &Uri, other: &Uri) -> bool {
@@ -270,9 +355,16 @@ impl Proxy {
     }
 
     /// Gives the client the hub's own words about a file that the swarm cannot have.
-    async fn leave_to_hub(&self, head: &Parts, told: Response<Incoming>) -> Result<Response<AnswerBody>, Refusal> {
+    async fn leave_to_hub(
+        &self,
+        head: &Parts,
+        told: Response<Incoming>,
+    ) -> Result<Response<AnswerBody>, Refusal> {
         // Wrong tokens are counted, and so are requests.
-        let is_final = matches!(told.status(), StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS);
+        let is_final = matches!(
+            told.status(),
+            StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS
+        );
         let mut answer = if head.method == Method::HEAD || is_final {
             told.map(|answer| self.counted(answer))
         } else {
@@ -280,7 +372,10 @@ impl Proxy {
         };
         if answer.status() == StatusCode::UNAUTHORIZED {
             // Clients know a missing repository by its URL where that is the public hub's, and else by this.
-            answer.headers_mut().entry(ERROR_CODE).or_insert(HeaderValue::from_static("RepoNotFound"));
+            answer
+                .headers_mut()
+                .entry(ERROR_CODE)
+                .or_insert(HeaderValue::from_static("RepoNotFound"));
         }
         Ok(answer)
     }
@@ -302,10 +397,20 @@ fn ask_for_the_file(headers: &mut HeaderMap) {
 fn file_of(url: &Uri, answer: &HeaderMap) -> Option<File> {
     let linked = answer.get(LINKED_TAG);
     let tag = linked.or_else(|| answer.get(ETAG).filter(|_| !answer.contains_key(LOCATION)))?;
-    let size = answer.get(if linked.is_some() { LINKED_SIZE } else { CONTENT_LENGTH })?;
+    let size = answer.get(if linked.is_some() {
+        LINKED_SIZE
+    } else {
+        CONTENT_LENGTH
+    })?;
     let length = size.to_str().ok()?.parse().ok()?;
-    let plain = tag.to_str().ok()?.trim_start_matches("W/").trim_matches('"');
-    let digest = (plain.len() == 64).then(|| format!("sha256:{plain}").parse().ok()).flatten();
+    let plain = tag
+        .to_str()
+        .ok()?
+        .trim_start_matches("W/")
+        .trim_matches('"');
+    let digest = (plain.len() == 64)
+        .then(|| format!("sha256:{plain}").parse().ok())
+        .flatten();
     let mut headers = answer.clone();
     strip_hop_by_hop(&mut headers);
     for name in [LOCATION, CONTENT_LENGTH, CONTENT_ENCODING, SET_COOKIE] {
@@ -316,22 +421,41 @@ fn file_of(url: &Uri, answer: &HeaderMap) -> Option<File> {
     }
     if linked.is_some() {
         // The type was that of the redirect.
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+        headers.insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("application/octet-stream"),
+        );
     }
     headers.insert(ETAG, HeaderValue::try_from(format!("\"{plain}\"")).ok()?);
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    let commit = answer.get(COMMIT).and_then(|commit| at_commit(url, commit.to_str().ok()?));
-    Some(File { is_fixed: commit.is_some(), url: commit.unwrap_or_else(|| url.clone()), length, digest, headers })
+    let commit = answer
+        .get(COMMIT)
+        .and_then(|commit| at_commit(url, commit.to_str().ok()?));
+    Some(File {
+        is_fixed: commit.is_some(),
+        url: commit.unwrap_or_else(|| url.clone()),
+        length,
+        digest,
+        headers,
+    })
 }
 
 /// The URL of a file in the commit that its revision stands for now.
 fn at_commit(url: &Uri, commit: &str) -> Option<Uri> {
     let (repository, rest) = url.path().split_once("/resolve/")?;
-    let (_, file) =
-        rest.split_once('/').filter(|_| commit.len() == 40 && commit.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+    let (_, file) = rest
+        .split_once('/')
+        .filter(|_| commit.len() == 40 && commit.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
     let mut parts = url.clone().into_parts();
-    let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-    parts.path_and_query = Some(format!("{repository}/resolve/{commit}/{file}{query}").parse().ok()?);
+    let query = url
+        .query()
+        .map(|query| format!("?{query}"))
+        .unwrap_or_default();
+    parts.path_and_query = Some(
+        format!("{repository}/resolve/{commit}/{file}{query}")
+            .parse()
+            .ok()?,
+    );
     Uri::from_parts(parts).ok()
 }
 
@@ -342,7 +466,10 @@ mod tests {
 
     #[test]
     fn files_are_told_from_what_the_hub_says_of_them_wherever_it_stands() {
-        for base in ["https://hub.example", "https://hub.example/artifactory/api/huggingfaceml/models"] {
+        for base in [
+            "https://hub.example",
+            "https://hub.example/artifactory/api/huggingfaceml/models",
+        ] {
             let hub = Hub::new(&base.parse().unwrap(), WhenRegistryDown::Seen).unwrap();
             for (path, is_file, is_list) in [
                 ("/org/model/resolve/main/api/tree/x.json", true, false),
@@ -352,14 +479,20 @@ mod tests {
                 ("/org/model", false, false),
             ] {
                 let url: Uri = format!("{base}{path}").parse().unwrap();
-                assert_eq!((hub.has(&url), listing::is(hub.path(&url))), (is_file, is_list), "{url}");
+                assert_eq!(
+                    (hub.has(&url), listing::is(hub.path(&url))),
+                    (is_file, is_list),
+                    "{url}"
+                );
             }
         }
     }
 
     #[test]
     fn a_file_is_known_by_what_its_hub_says_and_leads_nowhere_else() {
-        let url: Uri = "https://hub.example/org/model/resolve/main/a".parse().unwrap();
+        let url: Uri = "https://hub.example/org/model/resolve/main/a"
+            .parse()
+            .unwrap();
         let (sha256, commit) = ("ab".repeat(32), "cd".repeat(20));
         let answer = |length: &str| -> HeaderMap {
             let (tag, hint) = (format!("\"{sha256}\""), "another way".to_owned());
@@ -376,12 +509,17 @@ mod tests {
                 .collect()
         };
         let file = file_of(&url, &answer("5")).unwrap();
-        assert_eq!((file.length, file.digest.unwrap().to_string()), (5, format!("sha256:{sha256}")));
+        assert_eq!(
+            (file.length, file.digest.unwrap().to_string()),
+            (5, format!("sha256:{sha256}"))
+        );
         assert_eq!(file.url.path(), format!("/org/model/resolve/{commit}/a"));
         assert!(!file.headers.contains_key(LOCATION) && !file.headers.contains_key("x-xet-hash"));
         // Clients take these no other way.
         let giant = file_of(&url, &answer("50000000001")).unwrap();
         assert!(giant.headers.contains_key("x-xet-hash"));
-        assert!(file_of(&url, &answer("many")).is_none() && file_of(&url, &HeaderMap::new()).is_none());
+        assert!(
+            file_of(&url, &answer("many")).is_none() && file_of(&url, &HeaderMap::new()).is_none()
+        );
     }
 }

@@ -27,9 +27,17 @@ impl Same {
     pub(super) fn question(head: &Parts) -> Self {
         let mut hasher = started(b"question", head);
         for name in [ACCEPT, ACCEPT_ENCODING] {
-            head.headers.get_all(&name).iter().for_each(|value| add(&mut hasher, &name, value));
+            head.headers
+                .get_all(&name)
+                .iter()
+                .for_each(|value| add(&mut hasher, &name, value));
         }
-        Self(*hasher.update(Credential::of(&head.headers).as_bytes()).finalize().as_bytes())
+        Self(
+            *hasher
+                .update(Credential::of(&head.headers).as_bytes())
+                .finalize()
+                .as_bytes(),
+        )
     }
 
     /// Requests that are the same byte for byte, but for what belongs to their connection and the order of the headers.
@@ -40,7 +48,10 @@ impl Same {
         names.sort_by_key(|name| name.as_str());
         let mut hasher = started(b"bytes", head);
         for name in names {
-            headers.get_all(name).iter().for_each(|value| add(&mut hasher, name, value));
+            headers
+                .get_all(name)
+                .iter()
+                .for_each(|value| add(&mut hasher, name, value));
         }
         Self(*hasher.finalize().as_bytes())
     }
@@ -57,7 +68,11 @@ impl Same {
 
 fn started(kind: &[u8], head: &Parts) -> blake3::Hasher {
     let mut hasher = blake3::Hasher::new();
-    for part in [kind, head.method.as_str().as_bytes(), head.uri.to_string().as_bytes()] {
+    for part in [
+        kind,
+        head.method.as_str().as_bytes(),
+        head.uri.to_string().as_bytes(),
+    ] {
         part_of(&mut hasher, part);
     }
     hasher
@@ -70,7 +85,9 @@ fn add(hasher: &mut blake3::Hasher, name: &HeaderName, value: &HeaderValue) {
 
 /// Lengths in front, so that no two requests run together to the same bytes.
 fn part_of(hasher: &mut blake3::Hasher, part: &[u8]) {
-    hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
+    hasher
+        .update(&(part.len() as u64).to_le_bytes())
+        .update(part);
 }
 
 /// What came of a request: something for all who wait, or for the one who asked alone.
@@ -93,7 +110,10 @@ type Flight<T> = tokio::sync::Mutex<Option<Option<T>>>;
 impl<K: Clone + Eq + Hash, T: Clone> Joins<K, T> {
     /// Nothing is on its way. Who has waited for `patience` asks by itself.
     pub(super) fn new(patience: Duration) -> Self {
-        Self { flights: Mutex::default(), patience }
+        Self {
+            flights: Mutex::default(),
+            patience,
+        }
     }
 
     #[cfg(test)]
@@ -103,9 +123,15 @@ impl<K: Clone + Eq + Hash, T: Clone> Joins<K, T> {
 
     /// Asks, or waits for what comes of an equal request that is on its way. One that is given up half-way is made by the next
     /// who waits.
-    pub(super) async fn join<R>(&self, same: K, ask: impl Future<Output = Came<T, R>>) -> Came<T, R> {
+    pub(super) async fn join<R>(
+        &self,
+        same: K,
+        ask: impl Future<Output = Came<T, R>>,
+    ) -> Came<T, R> {
         let place = self.place(same);
-        let Ok(mut left) = timeout(self.patience, place.flight.lock()).await else { return ask.await };
+        let Ok(mut left) = timeout(self.patience, place.flight.lock()).await else {
+            return ask.await;
+        };
         match &*left {
             Some(Some(answer)) => return Came::All(answer.clone()),
             Some(None) => {
@@ -126,7 +152,11 @@ impl<K: Clone + Eq + Hash, T: Clone> Joins<K, T> {
 
     fn place(&self, same: K) -> Place<'_, K, T> {
         let flight = lock(&self.flights).entry(same.clone()).or_default().clone();
-        Place { joins: self, same, flight }
+        Place {
+            joins: self,
+            same,
+            flight,
+        }
     }
 }
 
@@ -144,7 +174,10 @@ impl<K: Eq + Hash, T> Place<'_, K, T> {
 
     fn remove_if(&self, condition: impl Fn(&Arc<Flight<T>>) -> bool) {
         let mut flights = lock(&self.joins.flights);
-        if flights.get(&self.same).is_some_and(|flight| Arc::ptr_eq(flight, &self.flight) && condition(flight)) {
+        if flights
+            .get(&self.same)
+            .is_some_and(|flight| Arc::ptr_eq(flight, &self.flight) && condition(flight))
+        {
             flights.remove(&self.same);
         }
     }
@@ -179,9 +212,17 @@ mod tests {
     #[test]
     fn what_could_have_another_answer_is_another_request() {
         let url = "https://r/v2/a/manifests/latest";
-        let alice = [("authorization", "Basic a"), ("accept", "x"), ("user-agent", "docker")];
+        let alice = [
+            ("authorization", "Basic a"),
+            ("accept", "x"),
+            ("user-agent", "docker"),
+        ];
         let same = Same::question(&head("GET", url, &alice));
-        let agent = [("user-agent", "skopeo"), ("accept", "x"), ("authorization", "Basic a")];
+        let agent = [
+            ("user-agent", "skopeo"),
+            ("accept", "x"),
+            ("authorization", "Basic a"),
+        ];
         assert!(Same::question(&head("GET", url, &agent)) == same);
         for other in [
             head("HEAD", url, &alice),
@@ -189,8 +230,24 @@ mod tests {
             head("GET", url, &[("authorization", "Basic b"), ("accept", "x")]),
             head("GET", url, &[("accept", "x")]),
             head("GET", url, &[("authorization", "Basic a"), ("accept", "y")]),
-            head("GET", url, &[("authorization", "Basic a"), ("accept", "x"), ("accept", "y")]),
-            head("GET", url, &[("authorization", "Basic a"), ("accept", "x"), ("cookie", "c")]),
+            head(
+                "GET",
+                url,
+                &[
+                    ("authorization", "Basic a"),
+                    ("accept", "x"),
+                    ("accept", "y"),
+                ],
+            ),
+            head(
+                "GET",
+                url,
+                &[
+                    ("authorization", "Basic a"),
+                    ("accept", "x"),
+                    ("cookie", "c"),
+                ],
+            ),
         ] {
             assert!(Same::question(&other) != same, "{other:?}");
         }
@@ -201,14 +258,21 @@ mod tests {
         turned.push(("connection", "keep-alive"));
         assert!(Same::bytes(&head("GET", url, &turned)) == same);
         assert!(Same::bytes(&head("GET", url, &agent)) != same);
-        assert!(Same::bytes(&head("GET", url, &alice)) != Same::question(&head("GET", url, &alice)));
+        assert!(
+            Same::bytes(&head("GET", url, &alice)) != Same::question(&head("GET", url, &alice))
+        );
     }
 
     fn same(name: &str) -> Same {
         Same::bytes(&head("GET", name, &[]))
     }
 
-    async fn joined(joins: &Joins<Same, usize>, name: &str, came: Came<usize, usize>, asked: &AtomicUsize) -> usize {
+    async fn joined(
+        joins: &Joins<Same, usize>,
+        name: &str,
+        came: Came<usize, usize>,
+        asked: &AtomicUsize,
+    ) -> usize {
         let ask = async {
             asked.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -236,8 +300,15 @@ mod tests {
         let (joins, asked) = (Joins::new(PATIENCE), AtomicUsize::new(0));
         let begin = tokio::time::Instant::now();
         let came = join_all((0..10).map(|n| joined(&joins, "/a", Came::One(n), &asked))).await;
-        assert_eq!((came, asked.load(Ordering::Relaxed)), ((0..10).collect(), 10));
-        assert_eq!(begin.elapsed(), Duration::from_secs(2), "one after the first, not one after the other");
+        assert_eq!(
+            (came, asked.load(Ordering::Relaxed)),
+            ((0..10).collect(), 10)
+        );
+        assert_eq!(
+            begin.elapsed(),
+            Duration::from_secs(2),
+            "one after the first, not one after the other"
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -194,22 +194,41 @@ impl Proxy {
         blobs: Arc<dyn Blobs>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, ProxyError> {
-        let tls = settings.tls.clone().map(Identity::of_listener).transpose()?;
+        let tls = settings
+            .tls
+            .clone()
+            .map(Identity::of_listener)
+            .transpose()?;
         let mirror = Mirror::new(&settings.mirror)?;
-        let hub = settings.hub.as_ref().map(|url| Hub::new(url, settings.when_registry_down));
+        let hub = settings
+            .hub
+            .as_ref()
+            .map(|url| Hub::new(url, settings.when_registry_down));
         let rules = Rules::new(&settings.rules);
-        let hijack = settings.hijack.as_ref().filter(|hijack| !hijack.hosts.is_empty());
+        let hijack = settings
+            .hijack
+            .as_ref()
+            .filter(|hijack| !hijack.hosts.is_empty());
         let mut named = settings.registries.clone();
         named.extend(mirror.patterns());
         named.extend(rules.redirect_hosts());
-        named.extend(hijack.iter().flat_map(|hijack| hijack.hosts.iter().cloned()));
+        named.extend(
+            hijack
+                .iter()
+                .flat_map(|hijack| hijack.hosts.iter().cloned()),
+        );
         let hijack = hijack.map(Hijack::new).transpose()?;
         let streams = Arc::new(Semaphore::new(listener::CONNECTIONS_MAX));
         Ok(Self {
             tls,
             mirror,
             hub: hub.transpose().map_err(ProxyError::Endpoint)?,
-            index: settings.index.as_ref().map(Index::new).transpose().map_err(ProxyError::Endpoint)?,
+            index: settings
+                .index
+                .as_ref()
+                .map(Index::new)
+                .transpose()
+                .map_err(ProxyError::Endpoint)?,
             rules,
             hijack,
             named,
@@ -230,13 +249,19 @@ impl Proxy {
     /// Shares with others what tags mean, and lets one answer serve more than one client for as long as `ttls` say.
     #[must_use]
     pub fn with_tags(self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
-        Self { tags: self.tags.with(ttls, homes), ..self }
+        Self {
+            tags: self.tags.with(ttls, homes),
+            ..self
+        }
     }
 
     /// Tells `images` what clients pull, and serves shared repositories from it.
     #[must_use]
     pub fn with_images(self, images: Arc<Images>) -> Self {
-        Self { images: Some(images), ..self }
+        Self {
+            images: Some(images),
+            ..self
+        }
     }
 
     /// Answers one request, whatever happens.
@@ -291,16 +316,28 @@ impl Proxy {
             (decision.blobs, decision.files) = (true, true);
         }
         let url = asked.url().clone();
-        let url = decision.rewrite(url).map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
+        let url = decision
+            .rewrite(url)
+            .map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
         let registry = self.reachable(&url, arrival)?;
         self.tell_host(subject, &registry, url.path());
         let first = First::of(request.method(), request.headers(), &registry, url.path());
         let path = url.path().to_owned();
         // Only a registry that the operator named is believed about its images, and a query may change what it answers.
-        let meant = asked.registry().filter(|_| self.is_named(&registry) && url.query().is_none());
-        let part = meant.as_ref().filter(|_| decision.blobs).and_then(|meant| PartRequest::of(&request, meant));
+        let meant = asked
+            .registry()
+            .filter(|_| self.is_named(&registry) && url.query().is_none());
+        let part = meant
+            .as_ref()
+            .filter(|_| decision.blobs)
+            .and_then(|meant| PartRequest::of(&request, meant));
         let is_root = request.uri().path() == "/v2/";
-        let mut answer = self.or_shared(part, Box::pin(self.fetch(request, url, registry, (&decision, said)))).await;
+        let mut answer = self
+            .or_shared(
+                part,
+                Box::pin(self.fetch(request, url, registry, (&decision, said))),
+            )
+            .await;
         if let Ok(answer) = &answer {
             self.name_manifest(subject, &path, answer);
         }
@@ -337,39 +374,58 @@ impl Proxy {
         match route {
             Route::MalformedDigest if reads => Err(Refusal::Digest),
             Route::Blob { name, digest } if swarm && gets => {
-                self.deliver(head, Repository { registry, name }, digest).await
+                self.deliver(head, Repository { registry, name }, digest)
+                    .await
             }
             Route::Blob { .. } if gets && bare => self.pass_by(head, decision.miss()).await,
             // A query may hold a credential, which the authorizer would not know of.
-            Route::Manifest { name, digest: Some(digest) } if swarm && gets && head.uri.query().is_none() => {
-                self.deliver_manifest(head, Repository { registry, name }, digest).await
+            Route::Manifest {
+                name,
+                digest: Some(digest),
+            } if swarm && gets && head.uri.query().is_none() => {
+                self.deliver_manifest(head, Repository { registry, name }, digest)
+                    .await
             }
-            Route::Manifest { name, digest: Some(digest) } if swarm && heads && head.uri.query().is_none() => {
-                self.describe_manifest(head, Repository { registry, name }, digest).await
+            Route::Manifest {
+                name,
+                digest: Some(digest),
+            } if swarm && heads && head.uri.query().is_none() => {
+                self.describe_manifest(head, Repository { registry, name }, digest)
+                    .await
             }
             Route::Manifest { name, .. } if reads && bare && head.uri.query().is_none() => {
-                self.manifest_by_name(head, Repository { registry, name }, swarm).await
+                self.manifest_by_name(head, Repository { registry, name }, swarm)
+                    .await
             }
             Route::Other if bare && pass::is_token_request(&head) => self.pass_token(head).await,
             Route::Other if decision.files && gets && bare && !route::is_api(head.uri.path()) => {
                 match self.hub.as_ref().filter(|hub| hub.has(&head.uri)) {
                     Some(hub) => self.hub_file(hub, head, said.is_some()).await,
-                    None => self.deliver_file(head, &registry, said, decision.filter).await,
+                    None => {
+                        self.deliver_file(head, &registry, said, decision.filter)
+                            .await
+                    }
                 }
             }
             Route::Other if gets && bare && !route::is_api(head.uri.path()) => {
                 self.pass_by(head, decision.miss()).await
             }
-            Route::Blob { name, digest } | Route::Manifest { name, digest: Some(digest) }
-                if head.method == Method::DELETE =>
-            {
+            Route::Blob { name, digest }
+            | Route::Manifest {
+                name,
+                digest: Some(digest),
+            } if head.method == Method::DELETE => {
                 let answer = self.pass(upstream_request(head, body)).await;
                 // Whatever became of it: the registry is asked again.
-                self.authorizer.forget(&Repository { registry, name }, &digest);
+                self.authorizer
+                    .forget(&Repository { registry, name }, &digest);
                 answer
             }
-            Route::Manifest { name, digest: None } if head.method == Method::PUT || head.method == Method::DELETE => {
-                self.change_tag(head, body, Repository { registry, name }).await
+            Route::Manifest { name, digest: None }
+                if head.method == Method::PUT || head.method == Method::DELETE =>
+            {
+                self.change_tag(head, body, Repository { registry, name })
+                    .await
             }
             _ => self.pass(upstream_request(head, body)).await,
         }
@@ -414,33 +470,60 @@ impl Proxy {
         }
         match uri.scheme() {
             Some(_) if arrival.endpoints_alone => Err(Refusal::EndpointsAlone),
-            Some(scheme) if *scheme == Scheme::HTTP || *scheme == Scheme::HTTPS => Ok(Asked::Url(uri.clone())),
+            Some(scheme) if *scheme == Scheme::HTTP || *scheme == Scheme::HTTPS => {
+                Ok(Asked::Url(uri.clone()))
+            }
             Some(_) => Err(Refusal::Malformed("only http and https are proxied")),
             None if uri.path().starts_with('/') && uri.authority().is_none() => {
                 if let Some(asked) = self.endpoint(request, arrival) {
                     self.mirror.check_name(request.headers(), arrival)?;
-                    return if arrival.may_ask_endpoints() { asked } else { Err(Refusal::EndpointsElsewhere) };
+                    return if arrival.may_ask_endpoints() {
+                        asked
+                    } else {
+                        Err(Refusal::EndpointsElsewhere)
+                    };
                 }
                 if arrival.endpoints_alone {
                     return Err(Refusal::EndpointsAlone);
                 }
-                Ok(Asked::Mirrored(self.mirror.request(uri, request.headers(), arrival)?))
+                Ok(Asked::Mirrored(self.mirror.request(
+                    uri,
+                    request.headers(),
+                    arrival,
+                )?))
             }
-            None => Err(Refusal::Malformed("the request names neither a path nor a URL")),
+            None => Err(Refusal::Malformed(
+                "the request names neither a path nor a URL",
+            )),
         }
     }
 
     /// What a path means that programs are pointed at by a variable of theirs.
-    fn endpoint(&self, request: &Request<Incoming>, arrival: &Arrival) -> Option<Result<Asked, Refusal>> {
+    fn endpoint(
+        &self,
+        request: &Request<Incoming>,
+        arrival: &Arrival,
+    ) -> Option<Result<Asked, Refusal>> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let hub = self.hub.as_ref().and_then(|hub| hub.request(request, scheme));
-        let index = || self.index.as_ref().and_then(|index| index.request(request, scheme, arrival));
-        hub.map(|asked| asked.map(Asked::Hub)).or_else(|| index().map(|asked| asked.map(Asked::Index)))
+        let hub = self
+            .hub
+            .as_ref()
+            .and_then(|hub| hub.request(request, scheme));
+        let index = || {
+            self.index
+                .as_ref()
+                .and_then(|index| index.request(request, scheme, arrival))
+        };
+        hub.map(|asked| asked.map(Asked::Hub))
+            .or_else(|| index().map(|asked| asked.map(Asked::Index)))
     }
 
     fn decide(&self, method: &Method, asked: &Asked) -> Decision<'_> {
         match asked {
-            Asked::Mirrored(_) if self.mirror.direct => Decision { direct: true, ..Decision::DIRECT },
+            Asked::Mirrored(_) if self.mirror.direct => Decision {
+                direct: true,
+                ..Decision::DIRECT
+            },
             Asked::Mirrored(mirrored) => self.rules.decide_mirrored(method, &mirrored.url),
             Asked::Hub(_) | Asked::Index(_) => Decision::SWARM,
             Asked::Url(url) => self.rules.decide_image(method, url),
@@ -459,19 +542,25 @@ impl Proxy {
         if arrival.trusted || tunnelled || self.names(&address) {
             return Ok(format!("{scheme}://{address}"));
         }
-        Err(Refusal::Forbidden { host: address.to_string() })
+        Err(Refusal::Forbidden {
+            host: address.to_string(),
+        })
     }
 
     /// Whether the operator named the address.
     fn names(&self, address: &Endpoint) -> bool {
-        self.named.iter().any(|pattern| address.is_opened_by(pattern))
+        self.named
+            .iter()
+            .any(|pattern| address.is_opened_by(pattern))
     }
 }
 
 /// The URL of a request inside a tunnel whose TLS ended here. It must be for the host that the tunnel leads to: the
 /// certificate was that host's, and so is the policy that let the tunnel be made.
 fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, Refusal> {
-    let same = |text: &str| Endpoint::parse(text, Some(implied_port(&Scheme::HTTPS))).is_ok_and(|it| it == *tunnel);
+    let same = |text: &str| {
+        Endpoint::parse(text, Some(implied_port(&Scheme::HTTPS))).is_ok_and(|it| it == *tunnel)
+    };
     // HTTP/1.1 has a Host and may have a URL, HTTP/2 the reverse; whatever there is has to be the tunnel's (RFC 9113, 8.3.1).
     let mut hosts = request.headers().get_all(HOST).iter();
     let mut parts = request.uri().clone().into_parts();
@@ -480,17 +569,32 @@ fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, 
         (None, _) if request.version() == Version::HTTP_2 && parts.authority.is_some() => true,
         _ => return Err(Refusal::Malformed("a request has exactly one Host header")),
     };
-    let as_url = parts.scheme.as_ref().is_none_or(|scheme| *scheme == Scheme::HTTPS);
-    if !named || !as_url || !parts.authority.as_ref().is_none_or(|authority| same(authority.as_str())) {
-        return Err(Refusal::Misdirected { host: tunnel.to_string() });
+    let as_url = parts
+        .scheme
+        .as_ref()
+        .is_none_or(|scheme| *scheme == Scheme::HTTPS);
+    if !named
+        || !as_url
+        || !parts
+            .authority
+            .as_ref()
+            .is_none_or(|authority| same(authority.as_str()))
+    {
+        return Err(Refusal::Misdirected {
+            host: tunnel.to_string(),
+        });
     }
     // HTTP/2 sends the path by itself, with whatever it begins.
     if !request.uri().path().starts_with('/') {
         return Err(Refusal::Malformed("a request inside a tunnel has a path"));
     }
     parts.scheme = Some(Scheme::HTTPS);
-    parts.authority =
-        Some(tunnel.authority(&Scheme::HTTPS).parse().map_err(|_| Refusal::Malformed("the tunnel's host is none"))?);
+    parts.authority = Some(
+        tunnel
+            .authority(&Scheme::HTTPS)
+            .parse()
+            .map_err(|_| Refusal::Malformed("the tunnel's host is none"))?,
+    );
     Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path cannot be asked for"))
 }
 

@@ -131,12 +131,27 @@ impl Proxy {
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let endpoints_alone = matches!(port, Port::Endpoints);
-            let remote = if let Port::Mirror(remote) = port { Some(Arc::new(remote)) } else { None };
-            let on_loopback = listener.local_addr().is_ok_and(|address| is_loopback(address.ip()));
+            let remote = if let Port::Mirror(remote) = port {
+                Some(Arc::new(remote))
+            } else {
+                None
+            };
+            let on_loopback = listener
+                .local_addr()
+                .is_ok_and(|address| is_loopback(address.ip()));
             let mut connections = clients::serve(&listener, PLACES, &stop, |stream, client| {
                 let local = is_loopback(client.ip());
-                let (trusted, pulse, remote) = (on_loopback && local, stream.pulse(), remote.clone());
-                let arrival = Arrival { trusted, local, pulse, remote, endpoints_alone, hijacked: None, upgrade: None };
+                let (trusted, pulse, remote) =
+                    (on_loopback && local, stream.pulse(), remote.clone());
+                let arrival = Arrival {
+                    trusted,
+                    local,
+                    pulse,
+                    remote,
+                    endpoints_alone,
+                    hijacked: None,
+                    upgrade: None,
+                };
                 let (proxy, stop) = (Arc::clone(&self), stop.clone());
                 async move { proxy.connection(stream, arrival, &stop).await }
             })
@@ -148,14 +163,21 @@ impl Proxy {
                 }
             });
             if drained.await.is_err() {
-                tracing::info!(connections = connections.len(), "cutting clients that did not finish in time");
+                tracing::info!(
+                    connections = connections.len(),
+                    "cutting clients that did not finish in time"
+                );
                 connections.shutdown().await;
             }
         })
     }
 
     /// Serves a client within this process, as one on this host, until it ends or `stop` lets its last request finish.
-    pub fn serve_own(self: Arc<Self>, client: DuplexStream, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    pub fn serve_own(
+        self: Arc<Self>,
+        client: DuplexStream,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let pulse = Pulse::new();
             let arrival = Arrival {
@@ -171,7 +193,12 @@ impl Proxy {
         })
     }
 
-    async fn connection(self: &Arc<Self>, stream: Watched<TcpStream>, arrival: Arrival, stop: &CancellationToken) {
+    async fn connection(
+        self: &Arc<Self>,
+        stream: Watched<TcpStream>,
+        arrival: Arrival,
+        stop: &CancellationToken,
+    ) {
         // Answers are written as they come; waiting for more to send would delay the first byte of a blob.
         let _ = stream.get_ref().set_nodelay(true);
         match &self.tls {
@@ -188,30 +215,46 @@ impl Proxy {
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let slot = UpgradeSlot::default();
-        self.requests(io, Arrival { upgrade: Some(slot.clone()), ..arrival.clone() }, stop).await;
+        self.requests(
+            io,
+            Arrival {
+                upgrade: Some(slot.clone()),
+                ..arrival.clone()
+            },
+            stop,
+        )
+        .await;
         if let Some(upgrade) = slot.take() {
             self.upgraded(upgrade, arrival, stop).await;
         }
     }
 
     /// Answers the requests of a connection until it ends, is upgraded, or `stop` lets the last one finish.
-    pub(super) async fn requests<I>(self: &Arc<Self>, io: I, arrival: Arrival, stop: &CancellationToken)
-    where
+    pub(super) async fn requests<I>(
+        self: &Arc<Self>,
+        io: I,
+        arrival: Arrival,
+        stop: &CancellationToken,
+    ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let arrival = Arc::new(arrival);
         let (io, twice) = watch(io);
         let service = service_fn(|request| {
-            let (proxy, arrival, twice) = (Arc::clone(self), Arc::clone(&arrival), twice.was_seen());
+            let (proxy, arrival, twice) =
+                (Arc::clone(self), Arc::clone(&arrival), twice.was_seen());
             async move {
                 if twice {
-                    let refusal = Refusal::Malformed("a request has a length or chunks, and not both");
+                    let refusal =
+                        Refusal::Malformed("a request has a length or chunks, and not both");
                     return Ok(respond::refuse(&refusal, &proxy.metrics));
                 }
                 let is_last = is_last(&request);
                 let mut answer = proxy.handle(request, &arrival).await;
                 if is_last {
-                    answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                    answer
+                        .headers_mut()
+                        .insert(CONNECTION, HeaderValue::from_static("close"));
                 }
                 Ok::<_, Infallible>(answer)
             }
@@ -250,7 +293,11 @@ impl Timer for Patience {
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
         let again = self.0.swap(true, Ordering::Relaxed);
-        let more = if again { IDLE_TIMEOUT.saturating_sub(HEADERS_TIMEOUT) } else { Duration::ZERO };
+        let more = if again {
+            IDLE_TIMEOUT.saturating_sub(HEADERS_TIMEOUT)
+        } else {
+            Duration::ZERO
+        };
         TokioTimer::new().sleep_until(deadline + more)
     }
 

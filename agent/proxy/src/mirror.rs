@@ -64,14 +64,22 @@ impl FromStr for Remote {
     fn from_str(text: &str) -> Result<Self, MirrorError> {
         let url: Uri = text.parse().map_err(|_| MirrorError::Url)?;
         let remote = Self::of(&url)?;
-        if matches!(url.path(), "" | "/") && url.query().is_none() { Ok(remote) } else { Err(MirrorError::More) }
+        if matches!(url.path(), "" | "/") && url.query().is_none() {
+            Ok(remote)
+        } else {
+            Err(MirrorError::More)
+        }
     }
 }
 
 impl Remote {
     pub(super) fn of(url: &Uri) -> Result<Self, MirrorError> {
-        let scheme = url.scheme().filter(|scheme| **scheme == Scheme::HTTPS || **scheme == Scheme::HTTP);
-        let (Some(scheme), Some(authority)) = (scheme, url.authority()) else { return Err(MirrorError::Url) };
+        let scheme = url
+            .scheme()
+            .filter(|scheme| **scheme == Scheme::HTTPS || **scheme == Scheme::HTTP);
+        let (Some(scheme), Some(authority)) = (scheme, url.authority()) else {
+            return Err(MirrorError::Url);
+        };
         if authority.as_str().contains('@') {
             return Err(MirrorError::More);
         }
@@ -80,11 +88,17 @@ impl Remote {
             // People write the name that its images have.
             return Self::hub(host.port());
         }
-        Ok(Self { scheme: scheme.clone(), host })
+        Ok(Self {
+            scheme: scheme.clone(),
+            host,
+        })
     }
 
     fn hub(port: u16) -> Result<Self, MirrorError> {
-        Ok(Self { scheme: Scheme::HTTPS, host: Endpoint::parse(HUB[1], Some(port))? })
+        Ok(Self {
+            scheme: Scheme::HTTPS,
+            host: Endpoint::parse(HUB[1], Some(port))?,
+        })
     }
 
     /// Its host and port, as something that the operator named.
@@ -135,25 +149,47 @@ pub(super) struct Mirrored {
 impl Mirrored {
     /// A request for something below `folder`, which clients know as `prefix`.
     pub(super) fn below(prefix: String, url: Uri, folder: &str) -> Self {
-        Self { url, registry: None, prefix, folder: folder.to_owned(), namespace: None }
+        Self {
+            url,
+            registry: None,
+            prefix,
+            folder: folder.to_owned(),
+            namespace: None,
+        }
     }
 
     /// The scheme and the host by which the client knows this agent, if it asked for something below another folder.
     pub(super) fn here(&self) -> &str {
         let host = self.prefix.find("://").map_or(0, |at| at + 3);
-        let end = self.prefix[host..].find('/').map_or(self.prefix.len(), |at| host + at);
+        let end = self.prefix[host..]
+            .find('/')
+            .map_or(self.prefix.len(), |at| host + at);
         &self.prefix[..end]
     }
 
     /// What the client has to ask this agent for to get `url` of the same registry; none if it cannot. A parameter `ns` of the
     /// registry's own would name another one here.
     pub(super) fn back(&self, url: &Uri) -> Option<String> {
-        if url.query().is_some_and(|query| query.split('&').any(|parameter| parameter.starts_with(NAMESPACE))) {
+        if url.query().is_some_and(|query| {
+            query
+                .split('&')
+                .any(|parameter| parameter.starts_with(NAMESPACE))
+        }) {
             return None;
         }
-        let rest = url.path().strip_prefix(&self.folder).filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
-        let namespace = self.namespace.as_ref().map(|namespace| format!("{NAMESPACE}{namespace}"));
-        let query: Vec<&str> = url.query().into_iter().chain(namespace.as_deref()).collect();
+        let rest = url
+            .path()
+            .strip_prefix(&self.folder)
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
+        let namespace = self
+            .namespace
+            .as_ref()
+            .map(|namespace| format!("{NAMESPACE}{namespace}"));
+        let query: Vec<&str> = url
+            .query()
+            .into_iter()
+            .chain(namespace.as_deref())
+            .collect();
         let mark = if query.is_empty() { "" } else { "?" };
         Some(format!("{}{rest}{mark}{}", self.prefix, query.join("&")))
     }
@@ -164,7 +200,11 @@ impl Mirror {
     pub(super) fn new(settings: &MirrorSettings) -> Result<Self, MirrorError> {
         let via = settings.via.iter().map(|(of, url)| {
             let folder = url.path().trim_end_matches('/').to_owned();
-            Ok(Via { of: of.clone(), remote: Remote::of(url)?, folder })
+            Ok(Via {
+                of: of.clone(),
+                remote: Remote::of(url)?,
+                folder,
+            })
         });
         Ok(Self {
             remote: settings.remote.as_deref().map(str::parse).transpose()?,
@@ -177,12 +217,20 @@ impl Mirror {
 
     /// The registries of the settings, as something that the operator named.
     pub(super) fn patterns(&self) -> impl Iterator<Item = HostPattern> {
-        let remotes = self.remote.iter().chain(self.via.iter().map(|via| &via.remote));
+        let remotes = self
+            .remote
+            .iter()
+            .chain(self.via.iter().map(|via| &via.remote));
         remotes.map(Remote::pattern)
     }
 
     /// What a client's request for a path means.
-    pub(super) fn request(&self, uri: &Uri, headers: &HeaderMap, arrival: &Arrival) -> Result<Mirrored, Refusal> {
+    pub(super) fn request(
+        &self,
+        uri: &Uri,
+        headers: &HeaderMap,
+        arrival: &Arrival,
+    ) -> Result<Mirrored, Refusal> {
         self.check_name(headers, arrival)?;
         self.meant(uri, headers, arrival.remote.as_deref())
     }
@@ -190,13 +238,24 @@ impl Mirror {
     /// Whether a client may call this machine as it does. From other hosts nobody gets here what he could not ask the registry for as
     /// well.
     pub(super) fn check_name(&self, headers: &HeaderMap, arrival: &Arrival) -> Result<(), Refusal> {
-        if arrival.local && !self.names.are_in(headers) { Err(Refusal::Renamed) } else { Ok(()) }
+        if arrival.local && !self.names.are_in(headers) {
+            Err(Refusal::Renamed)
+        } else {
+            Ok(())
+        }
     }
 
     /// `listener` is the registry of the port that the request came to, if that has one of its own.
-    pub(super) fn meant(&self, uri: &Uri, headers: &HeaderMap, listener: Option<&Remote>) -> Result<Mirrored, Refusal> {
+    pub(super) fn meant(
+        &self,
+        uri: &Uri,
+        headers: &HeaderMap,
+        listener: Option<&Remote>,
+    ) -> Result<Mirrored, Refusal> {
         let (namespace, query) = split_namespace(uri.query().unwrap_or_default())?;
-        let client = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
+        let client = headers
+            .get(USER_AGENT)
+            .map_or(&[][..], HeaderValue::as_bytes);
         let docker = client.starts_with(b"docker/");
         let registry = match &namespace {
             // `docker build` says the builder's name alone.
@@ -206,36 +265,57 @@ impl Mirror {
                 listener.or(remote).cloned().ok_or(Refusal::Unnamed)?
             }
         };
-        let via = self.via.iter().find(|via| registry.host.is_meant_by(&via.of));
-        let (remote, folder) = via.map_or((&registry, API), |via| (&via.remote, via.folder.as_str()));
+        let via = self
+            .via
+            .iter()
+            .find(|via| registry.host.is_meant_by(&via.of));
+        let (remote, folder) =
+            via.map_or((&registry, API), |via| (&via.remote, via.folder.as_str()));
         let mut path = placed(uri.path(), folder);
         if !query.is_empty() {
             path = format!("{path}?{query}");
         }
         let malformed = |_| Refusal::Malformed("the path cannot be asked for");
         let url = Uri::builder()
-            .authority(Authority::try_from(remote.host.authority(&remote.scheme)).map_err(malformed)?)
+            .authority(
+                Authority::try_from(remote.host.authority(&remote.scheme)).map_err(malformed)?,
+            )
             .scheme(remote.scheme.clone())
             .path_and_query(PathAndQuery::try_from(path).map_err(malformed)?)
             .build()
             .map_err(|_| Refusal::Malformed("the path cannot be asked for"))?;
         let registry = Some(registry.host.authority(&registry.scheme));
-        Ok(Mirrored { url, registry, prefix: API.to_owned(), folder: folder.to_owned(), namespace })
+        Ok(Mirrored {
+            url,
+            registry,
+            prefix: API.to_owned(),
+            folder: folder.to_owned(),
+            namespace,
+        })
     }
 
     fn named(&self, namespace: &str, docker: bool) -> Result<Remote, Refusal> {
         let unknown = || Refusal::Malformed("ns is not the name of a registry");
         let namespace = unescape(namespace).ok_or_else(unknown)?;
-        let host = Endpoint::parse(&namespace, Some(implied_port(&Scheme::HTTPS))).map_err(|_| unknown())?;
+        let host = Endpoint::parse(&namespace, Some(implied_port(&Scheme::HTTPS)))
+            .map_err(|_| unknown())?;
         if let Some(remote) = self.remote.as_ref().filter(|remote| remote.host == host) {
             return Ok(remote.clone());
         }
         if host.host() != HUB[0] {
-            return Ok(Remote { scheme: Scheme::HTTPS, host });
+            return Ok(Remote {
+                scheme: Scheme::HTTPS,
+                host,
+            });
         }
         // What docker gets of a mirror is what stands in for its hub, whether it says so (since version 29) or not.
-        let stands_in = docker && self.chosen && !self.via.iter().any(|via| host.is_meant_by(&via.of));
-        match self.remote.as_ref().filter(|remote| stands_in || remote.is_hub()) {
+        let stands_in =
+            docker && self.chosen && !self.via.iter().any(|via| host.is_meant_by(&via.of));
+        match self
+            .remote
+            .as_ref()
+            .filter(|remote| stands_in || remote.is_hub())
+        {
             Some(remote) => Ok(remote.clone()),
             None => Remote::hub(host.port()).map_err(|_| unknown()),
         }
@@ -246,7 +326,9 @@ impl Mirror {
 fn placed(path: &str, folder: &str) -> String {
     match path.strip_prefix(API) {
         Some("" | "/") if folder != API => {
-            let root = format!("{folder}/").find("/v2/").map_or(folder, |at| &folder[..at + API.len()]);
+            let root = format!("{folder}/")
+                .find("/v2/")
+                .map_or(folder, |at| &folder[..at + API.len()]);
             format!("{root}/")
         }
         Some(rest) if rest.starts_with('/') => format!("{folder}{rest}"),
@@ -280,7 +362,10 @@ fn split_namespace(query: &str) -> Result<(Option<String>, String), Refusal> {
 
 /// Undoes percent-encoding once; a port's colon may come as `%3A`.
 fn unescape(text: &str) -> Option<String> {
-    percent_decode_str(text).decode_utf8().ok().map(Cow::into_owned)
+    percent_decode_str(text)
+        .decode_utf8()
+        .ok()
+        .map(Cow::into_owned)
 }
 
 #[cfg(test)]
@@ -296,7 +381,10 @@ mod tests {
 
     fn mirror(remote: &str, chosen: bool, via: &[(&str, &str)]) -> Mirror {
         let names = |of| names_of(of).map(|name| name.parse().unwrap());
-        let via = via.iter().flat_map(|(of, url)| names(of).map(|name| (name, url.parse().unwrap()))).collect();
+        let via = via
+            .iter()
+            .flat_map(|(of, url)| names(of).map(|name| (name, url.parse().unwrap())))
+            .collect();
         Mirror::new(&MirrorSettings {
             remote: Some(remote.into()),
             chosen,
@@ -318,22 +406,70 @@ mod tests {
         for (remote, asked, expected) in [
             (HUB, "/v2/", "https://index.docker.io/v2/"),
             (HUB, "/v2/?ns=docker.io", "https://index.docker.io/v2/"),
-            ("https://registry-1.docker.io", "/v2/?ns=docker.io", "https://registry-1.docker.io/v2/"),
-            ("https://harbor.example", "/v2/?ns=docker.io", "https://registry-1.docker.io/v2/"),
-            ("https://harbor.example", "/v2/?ns=DOCKER.io&n=1", "https://registry-1.docker.io/v2/?n=1"),
+            (
+                "https://registry-1.docker.io",
+                "/v2/?ns=docker.io",
+                "https://registry-1.docker.io/v2/",
+            ),
+            (
+                "https://harbor.example",
+                "/v2/?ns=docker.io",
+                "https://registry-1.docker.io/v2/",
+            ),
+            (
+                "https://harbor.example",
+                "/v2/?ns=DOCKER.io&n=1",
+                "https://registry-1.docker.io/v2/?n=1",
+            ),
             (HUB, "/v2/?ns=ghcr.io", "https://ghcr.io/v2/"),
-            ("https://docker.io", "/v2/", "https://registry-1.docker.io/v2/"),
-            (HUB, "/v2/x?a=%20b&ns=10.77.0.1%3A5000&c", "https://10.77.0.1:5000/v2/x?a=%20b&c"),
+            (
+                "https://docker.io",
+                "/v2/",
+                "https://registry-1.docker.io/v2/",
+            ),
+            (
+                HUB,
+                "/v2/x?a=%20b&ns=10.77.0.1%3A5000&c",
+                "https://10.77.0.1:5000/v2/x?a=%20b&c",
+            ),
             (HUB, "/v2/?ns=[::1]:5000", "https://[::1]:5000/v2/"),
-            (HUB, "/v2/x?ns=a:5000&a=b&ns=a%3A5000", "https://a:5000/v2/x?a=b"),
-            ("http://10.77.0.1:5000/", "/v2/?last=a&n=2", "http://10.77.0.1:5000/v2/?last=a&n=2"),
-            ("http://10.77.0.1:5000", "/v2/?ns=10.77.0.1:5000", "http://10.77.0.1:5000/v2/"),
-            ("http://10.77.0.1:5000", "/v2/?nsx=ghcr.io", "http://10.77.0.1:5000/v2/?nsx=ghcr.io"),
+            (
+                HUB,
+                "/v2/x?ns=a:5000&a=b&ns=a%3A5000",
+                "https://a:5000/v2/x?a=b",
+            ),
+            (
+                "http://10.77.0.1:5000/",
+                "/v2/?last=a&n=2",
+                "http://10.77.0.1:5000/v2/?last=a&n=2",
+            ),
+            (
+                "http://10.77.0.1:5000",
+                "/v2/?ns=10.77.0.1:5000",
+                "http://10.77.0.1:5000/v2/",
+            ),
+            (
+                "http://10.77.0.1:5000",
+                "/v2/?nsx=ghcr.io",
+                "http://10.77.0.1:5000/v2/?nsx=ghcr.io",
+            ),
         ] {
             let mirrored = ask(&mirror(remote, true, &[]), CONTAINERD, asked).unwrap();
             assert_eq!(mirrored.url.to_string(), expected, "{remote} {asked}");
         }
-        for namespace in ["", "a/b", "user@host", "a%2fb", "a%2", "a%zz", "a:0", "a b", "..", "a&ns=b", "a%00"] {
+        for namespace in [
+            "",
+            "a/b",
+            "user@host",
+            "a%2fb",
+            "a%2",
+            "a%zz",
+            "a:0",
+            "a b",
+            "..",
+            "a&ns=b",
+            "a%00",
+        ] {
             let asked = format!("/v2/?ns={}", namespace.replace(' ', "+"));
             let answer = ask(&mirror(HUB, true, &[]), CONTAINERD, &asked);
             assert!(matches!(answer, Err(Refusal::Malformed(_))), "{namespace}");
@@ -343,13 +479,36 @@ mod tests {
     #[test]
     fn who_names_no_registry_gets_the_hub_only_if_it_is_docker() {
         let default = mirror("https://index.docker.io", false, &[]);
-        for client in [DOCKER, "docker/20.10.24+dfsg1 go/go1.19.8 UpstreamClient(Docker-Client/20.10.24)"] {
-            assert_eq!(ask(&default, client, "/v2/").unwrap().url, "https://index.docker.io/v2/", "{client}");
+        for client in [
+            DOCKER,
+            "docker/20.10.24+dfsg1 go/go1.19.8 UpstreamClient(Docker-Client/20.10.24)",
+        ] {
+            assert_eq!(
+                ask(&default, client, "/v2/").unwrap().url,
+                "https://index.docker.io/v2/",
+                "{client}"
+            );
         }
-        for client in [CONTAINERD, "containers/5.23.1", BUILDER, "soci", "", "my docker/1"] {
-            assert!(matches!(ask(&default, client, "/v2/"), Err(Refusal::Unnamed)), "{client}");
+        for client in [
+            CONTAINERD,
+            "containers/5.23.1",
+            BUILDER,
+            "soci",
+            "",
+            "my docker/1",
+        ] {
+            assert!(
+                matches!(ask(&default, client, "/v2/"), Err(Refusal::Unnamed)),
+                "{client}"
+            );
             let listener: Remote = "https://quay.io".parse().unwrap();
-            let asked = default.meant(&"/v2/a".parse().unwrap(), &HeaderMap::new(), Some(&listener)).unwrap();
+            let asked = default
+                .meant(
+                    &"/v2/a".parse().unwrap(),
+                    &HeaderMap::new(),
+                    Some(&listener),
+                )
+                .unwrap();
             assert_eq!(asked.url, "https://quay.io/v2/a");
         }
     }
@@ -357,13 +516,27 @@ mod tests {
     #[test]
     fn docker_finds_what_stands_in_for_its_hub() {
         let chosen = mirror("https://harbor.example", true, &[]);
-        for (client, name) in [(DOCKER, "docker.io"), (BUILDER, "docker.io"), (DOCKER, "registry-1.docker.io")] {
-            let hub = mirror("https://harbor.example", true, &[(name, "https://cache.example/v2/hub")]);
+        for (client, name) in [
+            (DOCKER, "docker.io"),
+            (BUILDER, "docker.io"),
+            (DOCKER, "registry-1.docker.io"),
+        ] {
+            let hub = mirror(
+                "https://harbor.example",
+                true,
+                &[(name, "https://cache.example/v2/hub")],
+            );
             let url = |mirror, asked| ask(mirror, client, asked).unwrap().url.to_string();
-            assert_eq!(url(&chosen, "/v2/a?ns=docker.io"), "https://harbor.example/v2/a");
+            assert_eq!(
+                url(&chosen, "/v2/a?ns=docker.io"),
+                "https://harbor.example/v2/a"
+            );
             assert_eq!(url(&chosen, "/v2/a"), "https://harbor.example/v2/a");
             assert_eq!(url(&chosen, "/v2/a?ns=ghcr.io"), "https://ghcr.io/v2/a");
-            assert_eq!(url(&hub, "/v2/a?ns=docker.io"), "https://cache.example/v2/hub/a");
+            assert_eq!(
+                url(&hub, "/v2/a?ns=docker.io"),
+                "https://cache.example/v2/hub/a"
+            );
         }
     }
 
@@ -381,11 +554,31 @@ mod tests {
                 "/v2/library/a/manifests/1?ns=docker.io",
                 "https://harbor.example/v2/hub/library/a/manifests/1",
             ),
-            (CONTAINERD, "/v2/a/b?n=1&ns=registry-1.docker.io", "https://harbor.example/v2/hub/a/b?n=1"),
-            (DOCKER, "/v2/library/a/manifests/1", "https://harbor.example/v2/hub/library/a/manifests/1"),
-            (CONTAINERD, "/v2/a/b?ns=quay.io", "http://art.example:8081/api/docker/quay/v2/a/b"),
-            (CONTAINERD, "/v2/a/b?ns=10.77.0.1%3A5000", "https://harbor.example/v2/a/b"),
-            (CONTAINERD, "/v2/a/b?ns=10.77.0.1%3A5001", "https://10.77.0.1:5001/v2/a/b"),
+            (
+                CONTAINERD,
+                "/v2/a/b?n=1&ns=registry-1.docker.io",
+                "https://harbor.example/v2/hub/a/b?n=1",
+            ),
+            (
+                DOCKER,
+                "/v2/library/a/manifests/1",
+                "https://harbor.example/v2/hub/library/a/manifests/1",
+            ),
+            (
+                CONTAINERD,
+                "/v2/a/b?ns=quay.io",
+                "http://art.example:8081/api/docker/quay/v2/a/b",
+            ),
+            (
+                CONTAINERD,
+                "/v2/a/b?ns=10.77.0.1%3A5000",
+                "https://harbor.example/v2/a/b",
+            ),
+            (
+                CONTAINERD,
+                "/v2/a/b?ns=10.77.0.1%3A5001",
+                "https://10.77.0.1:5001/v2/a/b",
+            ),
         ] {
             let mirrored = ask(&mirror, client, asked).unwrap();
             assert_eq!(mirrored.url.to_string(), url);
@@ -393,13 +586,22 @@ mod tests {
         }
         for (asked, url) in [
             ("/v2/?ns=docker.io", "https://harbor.example/v2/"),
-            ("/v2?ns=quay.io", "http://art.example:8081/api/docker/quay/v2/"),
+            (
+                "/v2?ns=quay.io",
+                "http://art.example:8081/api/docker/quay/v2/",
+            ),
             ("/other?ns=docker.io", "https://harbor.example/other"),
         ] {
-            assert_eq!(ask(&mirror, CONTAINERD, asked).unwrap().url.to_string(), url);
+            assert_eq!(
+                ask(&mirror, CONTAINERD, asked).unwrap().url.to_string(),
+                url
+            );
         }
         let mirrored = ask(&mirror, CONTAINERD, "/v2/a/b?ns=docker.io").unwrap();
-        assert_eq!(mirrored.back(&"https://harbor.example/v2/hubble/a".parse().unwrap()), None);
+        assert_eq!(
+            mirrored.back(&"https://harbor.example/v2/hubble/a".parse().unwrap()),
+            None
+        );
     }
 
     #[test]

@@ -41,12 +41,23 @@ pub(super) struct Subject {
 impl Subject {
     /// A request as it came, while nobody knows for whom it is.
     pub(super) fn of<B>(request: &Request<B>) -> Self {
-        let host = request.uri().authority().map_or(UNNAMED, |authority| authority.as_str()).to_owned();
+        let host = request
+            .uri()
+            .authority()
+            .map_or(UNNAMED, |authority| authority.as_str())
+            .to_owned();
         let path = request.uri().path();
         let blob = matches!(route::route(path), Route::Blob { .. });
-        let (gets, heads) = (request.method() == Method::GET, request.method() == Method::HEAD);
+        let (gets, heads) = (
+            request.method() == Method::GET,
+            request.method() == Method::HEAD,
+        );
         Self {
-            asked: Asked { host, name: String::new(), is_image: route::is_api(path) },
+            asked: Asked {
+                host,
+                name: String::new(),
+                is_image: route::is_api(path),
+            },
             is_pull: gets || heads && !blob,
             is_known: request.headers().contains_key(AUTHORIZATION),
         }
@@ -54,71 +65,129 @@ impl Subject {
 }
 
 /// Marks an answer.
-pub(super) fn marked(mut answer: Response<AnswerBody>, miss: Miss, detail: &str) -> Response<AnswerBody> {
+pub(super) fn marked(
+    mut answer: Response<AnswerBody>,
+    miss: Miss,
+    detail: &str,
+) -> Response<AnswerBody> {
     answer.extensions_mut().insert(Mark(miss, detail.into()));
     answer
 }
 
 impl Proxy {
     /// Leaves a GET without a body to its source.
-    pub(super) async fn pass_by(&self, head: Parts, miss: Miss) -> Result<Response<AnswerBody>, Refusal> {
+    pub(super) async fn pass_by(
+        &self,
+        head: Parts,
+        miss: Miss,
+    ) -> Result<Response<AnswerBody>, Refusal> {
         Ok(marked(self.pass_bare(head).await?, miss, ""))
     }
 
     /// Says for which registry or host a request is, `scheme://host:port`.
     pub(super) fn tell_host(&self, subject: &mut Subject, registry: &str, path: &str) {
-        let Some((scheme, address)) = registry.split_once("://") else { return };
-        let scheme = if scheme == "https" { Scheme::HTTPS } else { Scheme::HTTP };
-        let host = Endpoint::parse(address, None).map_or_else(|_| address.to_owned(), |it| it.authority(&scheme));
+        let Some((scheme, address)) = registry.split_once("://") else {
+            return;
+        };
+        let scheme = if scheme == "https" {
+            Scheme::HTTPS
+        } else {
+            Scheme::HTTP
+        };
+        let host = Endpoint::parse(address, None)
+            .map_or_else(|_| address.to_owned(), |it| it.authority(&scheme));
         let named = |digest| self.blobs.names()?.of(&digest);
         let (name, is_image) = match route::route(path) {
-            Route::Blob { name, digest } | Route::Manifest { name, digest: Some(digest) } => {
-                (named(digest).unwrap_or_else(|| format!("{host}/{name}")), true)
-            }
-            Route::Manifest { name, digest: None } => {
-                (format!("{host}/{name}:{}", route::tag(path).unwrap_or_default()), true)
-            }
+            Route::Blob { name, digest }
+            | Route::Manifest {
+                name,
+                digest: Some(digest),
+            } => (
+                named(digest).unwrap_or_else(|| format!("{host}/{name}")),
+                true,
+            ),
+            Route::Manifest { name, digest: None } => (
+                format!("{host}/{name}:{}", route::tag(path).unwrap_or_default()),
+                true,
+            ),
             Route::MalformedDigest => (String::new(), true),
             Route::Other if route::is_api(path) => (String::new(), true),
             Route::Other => (format!("{host}{path}"), false),
         };
-        subject.asked = Asked { host, name, is_image };
+        subject.asked = Asked {
+            host,
+            name,
+            is_image,
+        };
     }
 
     /// Remembers how a client calls the manifest that it is given: by its tag, or by a digest that nothing else is known of.
-    pub(super) fn name_manifest(&self, subject: &Subject, path: &str, answer: &Response<AnswerBody>) {
-        let Route::Manifest { digest: asked, .. } = route::route(path) else { return };
-        let Some(names) = self.blobs.names().filter(|_| answer.status().is_success()) else { return };
+    pub(super) fn name_manifest(
+        &self,
+        subject: &Subject,
+        path: &str,
+        answer: &Response<AnswerBody>,
+    ) {
+        let Route::Manifest { digest: asked, .. } = route::route(path) else {
+            return;
+        };
+        let Some(names) = self.blobs.names().filter(|_| answer.status().is_success()) else {
+            return;
+        };
         let said = || answer.headers().get(DIGEST)?.to_str().ok()?.parse().ok();
         match asked {
             Some(digest) if names.of(&digest).is_none() => {
                 names.name(digest, &format!("{}@{digest}", subject.asked.name))
             }
             Some(_) => {}
-            None => said().into_iter().for_each(|digest| names.name(digest, &subject.asked.name)),
+            None => said()
+                .into_iter()
+                .for_each(|digest| names.name(digest, &subject.asked.name)),
         }
     }
 
     /// Remembers which blobs a manifest lists, and which manifests an index does.
     pub(super) fn name_parts(&self, digest: Digest, manifest: &[u8]) {
-        let Some(names) = self.blobs.names() else { return };
-        let Ok(manifest) = serde_json::from_slice::<Manifest>(manifest) else { return };
-        let parts = manifest.manifests.into_iter().chain(manifest.config).chain(manifest.layers);
+        let Some(names) = self.blobs.names() else {
+            return;
+        };
+        let Ok(manifest) = serde_json::from_slice::<Manifest>(manifest) else {
+            return;
+        };
+        let parts = manifest
+            .manifests
+            .into_iter()
+            .chain(manifest.config)
+            .chain(manifest.layers);
         names.list(digest, parts.filter_map(|part| part.digest.parse().ok()));
     }
 
     /// Notes an answer that the swarm had no part in, or with which a source refuses.
-    pub(super) fn note_answer(&self, subject: &Subject, mut answer: Response<AnswerBody>) -> Response<AnswerBody> {
+    pub(super) fn note_answer(
+        &self,
+        subject: &Subject,
+        mut answer: Response<AnswerBody>,
+    ) -> Response<AnswerBody> {
         let status = answer.status();
         let mark = answer.extensions_mut().remove::<Mark>();
         if status.is_client_error() || status.is_server_error() {
             let is_challenge = status == StatusCode::UNAUTHORIZED && !subject.is_known;
-            if subject.is_pull && !is_challenge && subject.asked.is_image && !subject.asked.name.is_empty() {
-                self.metrics.misses.note(&subject.asked, Miss::Denied, &format!("the registry answered {status}"));
+            if subject.is_pull
+                && !is_challenge
+                && subject.asked.is_image
+                && !subject.asked.name.is_empty()
+            {
+                self.metrics.misses.note(
+                    &subject.asked,
+                    Miss::Denied,
+                    &format!("the registry answered {status}"),
+                );
             }
             return answer;
         }
-        let Some(Mark(miss, detail)) = mark else { return answer };
+        let Some(Mark(miss, detail)) = mark else {
+            return answer;
+        };
         let bytes = self.metrics.misses.note(&subject.asked, miss, &detail);
         answer.map(|answer| {
             body::streamed(answer.map_frame(move |frame| {
@@ -134,9 +203,13 @@ impl Proxy {
             Refusal::Unnamed | Refusal::Renamed => (Miss::Refused, refusal.to_string()),
             Refusal::Forbidden { .. } => (
                 Miss::Refused,
-                format!("{refusal} for clients of other hosts, unless `registries` or `hijack.hosts` names it"),
+                format!(
+                    "{refusal} for clients of other hosts, unless `registries` or `hijack.hosts` names it"
+                ),
             ),
-            Refusal::Upstream { .. } | Refusal::Unavailable(_) | Refusal::Wrong(_) => (Miss::Failed, chain(refusal)),
+            Refusal::Upstream { .. } | Refusal::Unavailable(_) | Refusal::Wrong(_) => {
+                (Miss::Failed, chain(refusal))
+            }
             _ => return,
         };
         self.metrics.misses.note(&subject.asked, miss, &detail);

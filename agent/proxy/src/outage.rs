@@ -29,7 +29,10 @@ pub(super) struct Remembered;
 impl Proxy {
     /// Notes what a registry has said of a manifest to a client.
     pub(super) fn remember(&self, repository: &Repository, client: &HeaderMap, meaning: Meaning) {
-        self.tags.note(&Question::plain(repository, &meaning.digest.to_string()), meaning);
+        self.tags.note(
+            &Question::plain(repository, &meaning.digest.to_string()),
+            meaning,
+        );
         if Authorizer::is_anybody(client) {
             self.tags.note(&Question::open(repository), meaning);
         }
@@ -64,24 +67,47 @@ impl Proxy {
         if !self.is_let_in(repository, &head.headers).await {
             return Ok(None);
         }
-        let Some((meaning, _)) = self.tags.recall(question).await else { return Ok(None) };
-        let Some(url) = url_of(&head.uri, &meaning) else { return Ok(None) };
-        let origin = BlobOrigin { url, headers: head.headers.clone(), version: None, part: None };
-        let said = Descriptor { digest: meaning.digest, size: meaning.length };
-        let Some(Verdict::Granted { length, headers }) = self.authorizer.without_registry(&origin, repository, said)
+        let Some((meaning, _)) = self.tags.recall(question).await else {
+            return Ok(None);
+        };
+        let Some(url) = url_of(&head.uri, &meaning) else {
+            return Ok(None);
+        };
+        let origin = BlobOrigin {
+            url,
+            headers: head.headers.clone(),
+            version: None,
+            part: None,
+        };
+        let said = Descriptor {
+            digest: meaning.digest,
+            size: meaning.length,
+        };
+        let Some(Verdict::Granted { length, headers }) =
+            self.authorizer.without_registry(&origin, repository, said)
         else {
             return Ok(None);
         };
-        let held = self.held_manifest(&origin, repository, meaning.digest, length, headers).await?;
+        let held = self
+            .held_manifest(&origin, repository, meaning.digest, length, headers)
+            .await?;
         let is_head = head.method == Method::HEAD;
-        Ok(held.map(|held| if is_head { held.map(|_| body::full(Bytes::new())) } else { held }))
+        Ok(held.map(|held| {
+            if is_head {
+                held.map(|_| body::full(Bytes::new()))
+            } else {
+                held
+            }
+        }))
     }
 
     async fn is_let_in(&self, repository: &Repository, client: &HeaderMap) -> bool {
         if self.authorizer.lets_in(repository, client) {
             return true;
         }
-        let Some((_, age)) = self.tags.recall(&Question::open(repository)).await else { return false };
+        let Some((_, age)) = self.tags.recall(&Question::open(repository)).await else {
+            return false;
+        };
         self.authorizer.let_anybody_in(repository, age);
         self.authorizer.lets_in(repository, client)
     }

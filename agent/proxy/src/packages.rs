@@ -11,8 +11,8 @@ use darter_common::headers::FILE_PROGRESS;
 use darter_common::lock::lock;
 use darter_tracker::Digest;
 use http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, COOKIE, ETAG, HOST, HeaderValue, IF_MODIFIED_SINCE, IF_NONE_MATCH,
-    LAST_MODIFIED,
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, COOKIE, ETAG, HOST, HeaderValue,
+    IF_MODIFIED_SINCE, IF_NONE_MATCH, LAST_MODIFIED,
 };
 use http::uri::{PathAndQuery, Uri};
 use http::{Method, Request, Response};
@@ -43,7 +43,10 @@ const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
 
 /// A link to another host in the index's HTML (PEP 503), with the digest that may stand in its fragment.
 static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
-    Regex::new(r#"href=["']https://([A-Za-z0-9.-]+(?::[0-9]+)?)(/[^"'#]*)(#sha256=([0-9a-f]{64}))?"#).ok()
+    Regex::new(
+        r#"href=["']https://([A-Za-z0-9.-]+(?::[0-9]+)?)(/[^"'#]*)(#sha256=([0-9a-f]{64}))?"#,
+    )
+    .ok()
 });
 
 /// What describes a package itself is asked for at its URL with this behind it (PEP 658), and has another digest.
@@ -61,7 +64,10 @@ impl Index {
     /// Checks the URL, whose path stands before `/simple`.
     pub(super) fn new(url: &Uri) -> Result<Self, MirrorError> {
         Remote::of(url)?;
-        Ok(Self { url: url.clone(), hosts: Mutex::new(LruCache::new(HOSTS_MAX)) })
+        Ok(Self {
+            url: url.clone(),
+            hosts: Mutex::new(LruCache::new(HOSTS_MAX)),
+        })
     }
 
     /// What a request means that came over `scheme`; none if it is not for the index.
@@ -72,17 +78,35 @@ impl Index {
         arrival: &Arrival,
     ) -> Option<Result<Mirrored, Refusal>> {
         let uri = request.uri();
-        let rest = uri.path().strip_prefix(PREFIX).filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
-        let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-        let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let rest = uri
+            .path()
+            .strip_prefix(PREFIX)
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
+        let host = request
+            .headers()
+            .get(HOST)
+            .and_then(|host| host.to_str().ok())
+            .unwrap_or_default();
+        let query = uri
+            .query()
+            .map(|query| format!("?{query}"))
+            .unwrap_or_default();
         let malformed = || Refusal::Malformed("the path cannot be asked for");
         if let Some(Package { server, path, .. }) = Package::of(uri.path()) {
             // On this machine a client reaches any host through the agent; from others only those that the index names.
             if !arrival.trusted && !lock(&self.hosts).contains(server) {
-                return Some(Err(Refusal::Forbidden { host: server.to_owned() }));
+                return Some(Err(Refusal::Forbidden {
+                    host: server.to_owned(),
+                }));
             }
-            let url = format!("https://{server}{path}{query}").parse().map_err(|_| malformed());
-            return Some(url.map(|url| Mirrored::below(format!("{scheme}://{host}{FILES}{server}"), url, "")));
+            let url = format!("https://{server}{path}{query}")
+                .parse()
+                .map_err(|_| malformed());
+            return Some(
+                url.map(|url| {
+                    Mirrored::below(format!("{scheme}://{host}{FILES}{server}"), url, "")
+                }),
+            );
         }
         let folder = self.url.path().trim_end_matches('/');
         let mut parts = self.url.clone().into_parts();
@@ -97,15 +121,23 @@ impl Index {
             let link = |found: &Captures<'_>| {
                 let fragment = found.get(3).map_or("", |fragment| fragment.as_str());
                 let digest = found.get(4).map(|digest| digest.as_str());
-                format!("{}{}{fragment}", &found[0][.."href=\"".len()], self.link(here, digest, &found[1], &found[2]))
+                format!(
+                    "{}{}{fragment}",
+                    &found[0][.."href=\"".len()],
+                    self.link(here, digest, &found[1], &found[2])
+                )
             };
             return Some(LINK.as_ref()?.replace_all(page, link).into_owned());
         };
         for file in list.get_mut("files")?.as_array_mut()? {
             let digest = file["hashes"]["sha256"].as_str().map(str::to_owned);
-            let url = file["url"].as_str().and_then(|url| url.strip_prefix("https://"));
+            let url = file["url"]
+                .as_str()
+                .and_then(|url| url.strip_prefix("https://"));
             let place = url.and_then(|url| url.find('/').map(|at| url.split_at(at)));
-            if let Some(led) = place.map(|(server, path)| self.link(here, digest.as_deref(), server, path)) {
+            if let Some(led) =
+                place.map(|(server, path)| self.link(here, digest.as_deref(), server, path))
+            {
                 file["url"] = led.into();
             }
         }
@@ -114,7 +146,9 @@ impl Index {
 
     fn link(&self, here: &str, digest: Option<&str>, server: &str, path: &str) -> String {
         lock(&self.hosts).put(server.to_owned(), ());
-        let digest = digest.map(|digest| format!("{digest}/")).unwrap_or_default();
+        let digest = digest
+            .map(|digest| format!("{digest}/"))
+            .unwrap_or_default();
         format!("{here}{FILES}{digest}{server}{path}")
     }
 }
@@ -130,11 +164,17 @@ impl<'a> Package<'a> {
     fn of(path: &'a str) -> Option<Self> {
         let rest = path.strip_prefix(FILES)?;
         let (digest, rest) = match rest.split_once('/') {
-            Some((digest, rest)) if digest.len() == 64 => (format!("sha256:{digest}").parse().ok(), rest),
+            Some((digest, rest)) if digest.len() == 64 => {
+                (format!("sha256:{digest}").parse().ok(), rest)
+            }
             _ => (None, rest),
         };
         let (server, path) = rest.split_at(rest.find('/')?);
-        Some(Self { digest: digest.filter(|_| !path.ends_with(METADATA)), server, path })
+        Some(Self {
+            digest: digest.filter(|_| !path.ends_with(METADATA)),
+            server,
+            path,
+        })
     }
 }
 
@@ -156,27 +196,42 @@ impl Proxy {
         if package.is_some() || !head.uri.path().contains("/simple/") {
             if head.uri.authority() != index.url.authority() {
                 // They are for the index.
-                [AUTHORIZATION, COOKIE].iter().for_each(|name| drop(head.headers.remove(name)));
+                [AUTHORIZATION, COOKIE]
+                    .iter()
+                    .for_each(|name| drop(head.headers.remove(name)));
             }
-            let source = self.upstream.origin_of(&head.uri).map_err(|_| Refusal::Malformed("the URL names no host"))?;
+            let source = self
+                .upstream
+                .origin_of(&head.uri)
+                .map_err(|_| Refusal::Malformed("the URL names no host"))?;
             let said = package.flatten().map(Said::digest);
             let mut answer = self.deliver_file(head, &source, said, None).await?;
             // Who asks here does not look how far it is.
             answer.headers_mut().remove(FILE_PROGRESS);
             return Ok(answer);
         }
-        head.headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        head.headers
+            .insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         // What the client has kept leads wherever it led then.
-        [IF_NONE_MATCH, IF_MODIFIED_SINCE].iter().for_each(|name| drop(head.headers.remove(name)));
+        [IF_NONE_MATCH, IF_MODIFIED_SINCE]
+            .iter()
+            .for_each(|name| drop(head.headers.remove(name)));
         let here = asked.here().to_owned();
-        let mut answer = match self.read(upstream_request(head, body), PAGE_BYTES_MAX).await? {
+        let mut answer = match self
+            .read(upstream_request(head, body), PAGE_BYTES_MAX)
+            .await?
+        {
             Read::Whole(answer) => answer,
             Read::More(answer) => return Ok(answer),
         };
-        let page = std::str::from_utf8(answer.body()).ok().and_then(|page| index.lead_back(page, &here));
+        let page = std::str::from_utf8(answer.body())
+            .ok()
+            .and_then(|page| index.lead_back(page, &here));
         if let Some(page) = page {
             let headers = answer.headers_mut();
-            [ETAG, LAST_MODIFIED].iter().for_each(|name| drop(headers.remove(name)));
+            [ETAG, LAST_MODIFIED]
+                .iter()
+                .for_each(|name| drop(headers.remove(name)));
             headers.insert(CONTENT_LENGTH, page.len().into());
             *answer.body_mut() = page.into();
         }
@@ -202,7 +257,10 @@ mod tests {
                 r#"{"files":[{"hashes":{"sha256":"DIGEST"},"url":"https://f.example:8443/p/a.whl"}]}"#,
                 r#"{"files":[{"hashes":{"sha256":"DIGEST"},"url":"http://h:1/pypi/files/DIGEST/f.example:8443/p/a.whl"}]}"#,
             ),
-            (r#"<a href="../../p/a.whl">a</a>"#, r#"<a href="../../p/a.whl">a</a>"#),
+            (
+                r#"<a href="../../p/a.whl">a</a>"#,
+                r#"<a href="../../p/a.whl">a</a>"#,
+            ),
         ] {
             let [page, led] = [page, led].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
             assert_eq!(index.lead_back(&page, "http://h:1").unwrap(), led);
@@ -210,9 +268,25 @@ mod tests {
         assert_eq!(index.hosts.lock().unwrap().len(), 2);
         let path = format!("/pypi/files/{}/f.example/p/a.whl", "ab".repeat(32));
         let package = Package::of(&path).unwrap();
-        assert_eq!((package.server, package.path, package.digest.is_some()), ("f.example", "/p/a.whl", true));
-        assert!(Package::of(&format!("{path}.metadata")).unwrap().digest.is_none());
-        assert!(Package::of("/pypi/files/f.example/a").unwrap().digest.is_none());
-        assert!(Package::of("/pypi/files/f.example").is_none() && Package::of("/pypi/simple/a/").is_none());
+        assert_eq!(
+            (package.server, package.path, package.digest.is_some()),
+            ("f.example", "/p/a.whl", true)
+        );
+        assert!(
+            Package::of(&format!("{path}.metadata"))
+                .unwrap()
+                .digest
+                .is_none()
+        );
+        assert!(
+            Package::of("/pypi/files/f.example/a")
+                .unwrap()
+                .digest
+                .is_none()
+        );
+        assert!(
+            Package::of("/pypi/files/f.example").is_none()
+                && Package::of("/pypi/simple/a/").is_none()
+        );
     }
 }

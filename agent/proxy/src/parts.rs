@@ -8,7 +8,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use darter_exchange::pull::{BlobRequest, PullError};
 use futures_util::{StreamExt as _, stream};
-use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderValue};
+use http::header::{
+    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderValue,
+};
 use http::{Response, StatusCode};
 use http_body_util::{BodyStream, StreamBody};
 use hyper::body::Frame;
@@ -27,10 +29,17 @@ struct Frames {
 
 impl Frames {
     fn before(&self, part: &Range<u64>, is_first: bool) -> Bytes {
-        let Self { boundary, content_type, length } = self;
+        let Self {
+            boundary,
+            content_type,
+            length,
+        } = self;
         let line = if is_first { "" } else { "\r\n" };
         let range = format!("bytes {}-{}/{length}", part.start, part.end - 1);
-        format!("{line}--{boundary}\r\nContent-Type: {content_type}\r\nContent-Range: {range}\r\n\r\n").into()
+        format!(
+            "{line}--{boundary}\r\nContent-Type: {content_type}\r\nContent-Range: {range}\r\n\r\n"
+        )
+        .into()
     }
 
     fn end(&self) -> Bytes {
@@ -47,14 +56,23 @@ impl Proxy {
         parts: Vec<Range<u64>>,
     ) -> Result<Response<AnswerBody>, PullError> {
         let task = request.task;
-        let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let content_type = headers
+            .get(CONTENT_TYPE)
+            .and_then(|value| value.to_str().ok());
         let frames = Frames {
             boundary: format!("{:032x}", rand::rng().random::<u128>()),
-            content_type: content_type.unwrap_or("application/octet-stream").to_owned(),
+            content_type: content_type
+                .unwrap_or("application/octet-stream")
+                .to_owned(),
             length: request.length,
         };
-        let before: Vec<Bytes> = parts.iter().enumerate().map(|(at, part)| frames.before(part, at == 0)).collect();
-        let framing = before.iter().map(|bytes| bytes.len() as u64).sum::<u64>() + frames.end().len() as u64;
+        let before: Vec<Bytes> = parts
+            .iter()
+            .enumerate()
+            .map(|(at, part)| frames.before(part, at == 0))
+            .collect();
+        let framing =
+            before.iter().map(|bytes| bytes.len() as u64).sum::<u64>() + frames.end().len() as u64;
         let bytes = framing + parts.iter().map(|part| part.end - part.start).sum::<u64>();
 
         let (first, rest) = self.open(request.clone()).await?;
@@ -64,25 +82,37 @@ impl Proxy {
         let blobs = self.blobs.clone();
         let later = stream::iter(parts.into_iter().skip(1)).then(move |range| {
             let (blobs, sent, count) = (blobs.clone(), sent.clone(), range.end - range.start);
-            let request = BlobRequest { range, ..request.clone() };
+            let request = BlobRequest {
+                range,
+                ..request.clone()
+            };
             async move {
-                let stream = blobs.open(request).await.map_err(|error| CutError::Source(error.into()))?;
+                let stream = blobs
+                    .open(request)
+                    .await
+                    .map_err(|error| CutError::Source(error.into()))?;
                 Ok(BlobBody::new(None, stream, count, task, sent))
             }
         });
-        let framed = stream::once(ready(Ok(first))).chain(later).zip(stream::iter(before)).flat_map(
-            |(part, before)| match part {
-                Ok(part) => stream::once(ready(Ok(Frame::data(before)))).chain(BodyStream::new(part)).boxed(),
+        let framed = stream::once(ready(Ok(first)))
+            .chain(later)
+            .zip(stream::iter(before))
+            .flat_map(|(part, before)| match part {
+                Ok(part) => stream::once(ready(Ok(Frame::data(before))))
+                    .chain(BodyStream::new(part))
+                    .boxed(),
                 Err(error) => stream::once(ready(Err(error))).boxed(),
-            },
-        );
+            });
         let all = framed.chain(stream::once(ready(Ok(Frame::data(frames.end())))));
 
         headers.remove(CONTENT_RANGE);
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         headers.insert(CONTENT_LENGTH, bytes.into());
         // Letters and digits are always a header value.
-        if let Ok(value) = HeaderValue::try_from(format!("multipart/byteranges; boundary={}", frames.boundary)) {
+        if let Ok(value) = HeaderValue::try_from(format!(
+            "multipart/byteranges; boundary={}",
+            frames.boundary
+        )) {
             headers.insert(CONTENT_TYPE, value);
         }
         let mut answer = Response::new(body::streamed(StreamBody::new(all)));

@@ -14,7 +14,9 @@ use darter_swarm::tags::Meaning;
 use darter_tracker::Digest;
 use darter_upstream::ProxyBody;
 use futures_util::{StreamExt as _, future, stream};
-use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, RANGE, SET_COOKIE};
+use http::header::{
+    CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, RANGE, SET_COOKIE,
+};
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
@@ -46,30 +48,45 @@ pub(super) struct Failed {
 
 impl From<Failed> for Refusal {
     fn from(failed: Failed) -> Self {
-        Self::Upstream { host: failed.host, fault: failed.fault, source: failed.said.to_string().into() }
+        Self::Upstream {
+            host: failed.host,
+            fault: failed.fault,
+            source: failed.said.to_string().into(),
+        }
     }
 }
 
 impl Proxy {
     /// Hands a request to where its absolute URI says, and the answer to the client.
-    pub(super) async fn pass(&self, request: Request<ProxyBody>) -> Result<Response<AnswerBody>, Refusal> {
+    pub(super) async fn pass(
+        &self,
+        request: Request<ProxyBody>,
+    ) -> Result<Response<AnswerBody>, Refusal> {
         let answer = self.exchange(request).await?;
         Ok(answer.map(|answer| self.counted(answer)))
     }
 
     /// The same for a request without a body.
     pub(super) async fn pass_bare(&self, head: Parts) -> Result<Response<AnswerBody>, Refusal> {
-        self.pass(Request::from_parts(head, ProxyBody::empty())).await
+        self.pass(Request::from_parts(head, ProxyBody::empty()))
+            .await
     }
 
     /// The same for a GET of a blob: as a whole it is checked, since no client is to take wrong bytes for a success.
     /// Of a part the client has to check the whole itself.
-    pub(super) async fn pass_blob(&self, head: Parts, digest: Digest) -> Result<Response<AnswerBody>, Refusal> {
+    pub(super) async fn pass_blob(
+        &self,
+        head: Parts,
+        digest: Digest,
+    ) -> Result<Response<AnswerBody>, Refusal> {
         let asked_whole = !head.headers.contains_key(RANGE);
         let host = head.uri.host().unwrap_or_default().to_owned();
-        let answer = self.exchange(Request::from_parts(head, ProxyBody::empty())).await?;
-        let whole =
-            asked_whole && answer.status() == StatusCode::OK && !answer.headers().contains_key(CONTENT_ENCODING);
+        let answer = self
+            .exchange(Request::from_parts(head, ProxyBody::empty()))
+            .await?;
+        let whole = asked_whole
+            && answer.status() == StatusCode::OK
+            && !answer.headers().contains_key(CONTENT_ENCODING);
         let answer = answer.map(|answer| self.counted(answer));
         if !whole {
             return Ok(answer);
@@ -78,7 +95,11 @@ impl Proxy {
         match timeout(FIRST_BYTES_WAIT, answer.body_mut().begin()).await {
             // In time, or the wait goes on in the body.
             Ok(Ok(())) | Err(_) => Ok(answer.map(body::streamed)),
-            Ok(Err(CutError::Source(source))) => Err(Refusal::Upstream { host, fault: Fault::Broken, source }),
+            Ok(Err(CutError::Source(source))) => Err(Refusal::Upstream {
+                host,
+                fault: Fault::Broken,
+                source,
+            }),
             Ok(Err(wrong)) => Err(Refusal::Wrong(wrong.into())),
         }
     }
@@ -98,14 +119,21 @@ impl Proxy {
             self.saw_manifest(repository, &client, &method, answer);
             see(answer);
         };
-        self.pass_joined(same, request, MANIFEST_BYTES_MAX, see).await
+        self.pass_joined(same, request, MANIFEST_BYTES_MAX, see)
+            .await
     }
 
     /// The same for a GET of a token. It is shared by those who asked for it in the same words at the same time, and by nobody
     /// else: the agent keeps no tokens.
     pub(super) async fn pass_token(&self, head: Parts) -> Result<Response<AnswerBody>, Refusal> {
         let same = Some(Same::bytes(&head));
-        self.pass_joined(same, Request::from_parts(head, ProxyBody::empty()), TOKEN_BYTES_MAX, |_| {}).await
+        self.pass_joined(
+            same,
+            Request::from_parts(head, ProxyBody::empty()),
+            TOKEN_BYTES_MAX,
+            |_| {},
+        )
+        .await
     }
 
     /// Hands a request without a body on, unless an equal one is on its way: then its answer is this one's too.
@@ -145,20 +173,45 @@ impl Proxy {
     }
 
     /// Makes a request and reads the answer, if it is small.
-    pub(super) async fn read(&self, request: Request<ProxyBody>, bytes_max: usize) -> Result<Read, Failed> {
+    pub(super) async fn read(
+        &self,
+        request: Request<ProxyBody>,
+        bytes_max: usize,
+    ) -> Result<Read, Failed> {
         let host = request.uri().host().unwrap_or_default().to_owned();
-        let answer = self.exchange(request).await.map_err(|refusal| match refusal {
-            Refusal::Upstream { host, fault, source } => Failed { host, fault, said: chain(&*source).into() },
-            other => Failed { host: host.clone(), fault: Fault::Broken, said: chain(&other).into() },
-        })?;
-        self.collected(answer, bytes_max).await.map_err(|error| Failed {
-            host,
-            fault: Fault::Broken,
-            said: chain(&error).into(),
-        })
+        let answer = self
+            .exchange(request)
+            .await
+            .map_err(|refusal| match refusal {
+                Refusal::Upstream {
+                    host,
+                    fault,
+                    source,
+                } => Failed {
+                    host,
+                    fault,
+                    said: chain(&*source).into(),
+                },
+                other => Failed {
+                    host: host.clone(),
+                    fault: Fault::Broken,
+                    said: chain(&other).into(),
+                },
+            })?;
+        self.collected(answer, bytes_max)
+            .await
+            .map_err(|error| Failed {
+                host,
+                fault: Fault::Broken,
+                said: chain(&error).into(),
+            })
     }
 
-    async fn collected(&self, answer: Response<Incoming>, bytes_max: usize) -> Result<Read, hyper::Error> {
+    async fn collected(
+        &self,
+        answer: Response<Incoming>,
+        bytes_max: usize,
+    ) -> Result<Read, hyper::Error> {
         let (head, mut body) = answer.into_parts();
         let mut kept = BytesMut::new();
         let large = body.size_hint().lower() > bytes_max as u64;
@@ -194,9 +247,13 @@ impl Proxy {
             self.remember(repository, client, meaning);
         }
         if *method == Method::HEAD {
-            return self.authorizer.saw_manifest_head(repository, client, answer.headers());
+            return self
+                .authorizer
+                .saw_manifest_head(repository, client, answer.headers());
         }
-        let manifest = self.authorizer.saw_manifest(repository, client, content_type, answer.body());
+        let manifest =
+            self.authorizer
+                .saw_manifest(repository, client, content_type, answer.body());
         self.expect(repository, client, &manifest);
         if let Some(digest) = digest_of(answer) {
             self.name_parts(digest, answer.body());
@@ -205,15 +262,20 @@ impl Proxy {
             if let Ok(value) = HeaderValue::try_from(digest.to_string()) {
                 headers.insert(DIGEST, value);
             }
-            self.authorizer.saw_manifest_head(repository, client, &headers);
+            self.authorizer
+                .saw_manifest_head(repository, client, &headers);
         }
     }
 
     /// Tells the swarm what a client was given the manifest of: it may ask for the layers soon.
     pub(super) fn expect(&self, repository: &Repository, client: &HeaderMap, manifest: &Manifest) {
-        let task = |layer: Descriptor| Some((self.blob_task(repository, layer.digest)?, layer.size));
+        let task =
+            |layer: Descriptor| Some((self.blob_task(repository, layer.digest)?, layer.size));
         let layers = manifest.layers().filter_map(task).collect();
-        self.blobs.clone().expect(Client::new(&repository.registry, &repository.name, client), layers);
+        self.blobs.clone().expect(
+            Client::new(&repository.registry, &repository.name, client),
+            layers,
+        );
     }
 
     /// An upstream's body on the way to a client, unchanged and counted.
@@ -229,13 +291,20 @@ impl Proxy {
     }
 
     /// Makes a request, and gives the answer as it came, redirects included.
-    pub(super) async fn exchange(&self, mut request: Request<ProxyBody>) -> Result<Response<Incoming>, Refusal> {
+    pub(super) async fn exchange(
+        &self,
+        mut request: Request<ProxyBody>,
+    ) -> Result<Response<Incoming>, Refusal> {
         *request.version_mut() = Version::HTTP_11;
         let host = request.uri().host().unwrap_or_default().to_owned();
         let answer = self.upstream.send(request).await;
         let mut answer = answer.map_err(|error| match Fault::of(&error) {
             _ if SilentError::is_behind(&error) => Refusal::Silent(SilentError),
-            fault => Refusal::Upstream { host, fault, source: error.into() },
+            fault => Refusal::Upstream {
+                host,
+                fault,
+                source: error.into(),
+            },
         })?;
         // In HTTP/1.0 a body may end with its connection, and one that is cut would look like a whole one.
         *answer.version_mut() = Version::HTTP_11;
@@ -260,8 +329,11 @@ pub(super) fn is_usual(headers: &HeaderMap) -> bool {
 /// resources, for a service or a scope.
 pub(super) fn is_token_request(head: &Parts) -> bool {
     let query = head.uri.query().unwrap_or_default();
-    let names =
-        |wanted: &str| query.split('&').any(|pair| pair.split_once('=').is_some_and(|(name, _)| name == wanted));
+    let names = |wanted: &str| {
+        query
+            .split('&')
+            .any(|pair| pair.split_once('=').is_some_and(|(name, _)| name == wanted))
+    };
     head.method == Method::GET
         && is_usual(&head.headers)
         && route(head.uri.path()) == Route::Other
@@ -271,7 +343,9 @@ pub(super) fn is_token_request(head: &Parts) -> bool {
 /// The media type, if the answer is a manifest that can be looked at.
 pub(super) fn manifest_type(answer: &Response<Bytes>) -> Option<&'static str> {
     let plain = !answer.headers().contains_key(CONTENT_ENCODING);
-    (answer.status() == StatusCode::OK && plain).then(|| known_type(answer.headers())).flatten()
+    (answer.status() == StatusCode::OK && plain)
+        .then(|| known_type(answer.headers()))
+        .flatten()
 }
 
 /// The digest of an answer's body: the one that the registry names if that is right, SHA-256 if it names none.
@@ -290,17 +364,25 @@ pub(super) fn meaning_of(method: &Method, answer: &Response<Bytes>) -> Option<Me
     let media_type = manifest::named(manifest_type(answer)?)?;
     let named = |name| answer.headers().get(name)?.to_str().ok();
     let (digest, length) = if *method == Method::HEAD {
-        (named(DIGEST)?.parse().ok()?, named(CONTENT_LENGTH)?.parse().ok()?)
+        (
+            named(DIGEST)?.parse().ok()?,
+            named(CONTENT_LENGTH)?.parse().ok()?,
+        )
     } else {
         (digest_of(answer)?, answer.body().len() as u64)
     };
     let usable = (1..=MANIFEST_BYTES_MAX as u64).contains(&length);
-    usable.then_some(Meaning { digest, media_type, length })
+    usable.then_some(Meaning {
+        digest,
+        media_type,
+        length,
+    })
 }
 
 /// Whether the swarm can carry it: small, and of a known type or, while the registry is down, of one yet to be read.
 pub(super) fn can_be_held(length: u64, headers: &HeaderMap) -> bool {
-    length <= MANIFEST_BYTES_MAX as u64 && (!headers.contains_key(CONTENT_TYPE) || known_type(headers).is_some())
+    length <= MANIFEST_BYTES_MAX as u64
+        && (!headers.contains_key(CONTENT_TYPE) || known_type(headers).is_some())
 }
 
 pub(super) fn known_type(headers: &HeaderMap) -> Option<&'static str> {
@@ -310,5 +392,8 @@ pub(super) fn known_type(headers: &HeaderMap) -> Option<&'static str> {
 
 /// The known type with this name.
 pub(super) fn known(essence: &str) -> Option<&'static str> {
-    MANIFEST_TYPES.into_iter().map(|(name, _)| name).find(|known| essence.eq_ignore_ascii_case(known))
+    MANIFEST_TYPES
+        .into_iter()
+        .map(|(name, _)| name)
+        .find(|known| essence.eq_ignore_ascii_case(known))
 }

@@ -38,8 +38,13 @@ pub(super) enum Spec {
 
 /// Reads a Range header.
 pub(super) fn parse(header: &str) -> Wanted {
-    let Some(list) = header.strip_prefix("bytes=") else { return Wanted::Invalid };
-    let specs = list.split(',').map(str::trim).filter(|spec| !spec.is_empty());
+    let Some(list) = header.strip_prefix("bytes=") else {
+        return Wanted::Invalid;
+    };
+    let specs = list
+        .split(',')
+        .map(str::trim)
+        .filter(|spec| !spec.is_empty());
     let mut wanted: Vec<Wanted> = specs.take(RANGES_MAX + 1).map(one).collect();
     if wanted.len() > RANGES_MAX {
         return Wanted::TooMany;
@@ -51,23 +56,44 @@ pub(super) fn parse(header: &str) -> Wanted {
         return Wanted::Invalid;
     }
     Wanted::Several(
-        wanted.into_iter().filter_map(|one| if let Wanted::One(spec) = one { Some(spec) } else { None }).collect(),
+        wanted
+            .into_iter()
+            .filter_map(|one| {
+                if let Wanted::One(spec) = one {
+                    Some(spec)
+                } else {
+                    None
+                }
+            })
+            .collect(),
     )
 }
 
 /// The parts of a blob of `length` bytes that several ranges stand for, of which an empty list is the whole; none if all begin past
 /// the end.
 pub(super) fn parts(specs: &[Spec], length: u64) -> Option<Vec<Range<u64>>> {
-    let parts: Vec<Range<u64>> = specs.iter().filter_map(|spec| spec.within(length)).collect();
+    let parts: Vec<Range<u64>> = specs
+        .iter()
+        .filter_map(|spec| spec.within(length))
+        .collect();
     if parts.is_empty() {
         return None;
     }
-    let bytes: u128 = parts.iter().map(|part| u128::from(part.end - part.start)).sum();
-    Some(if bytes > u128::from(length) { Vec::new() } else { parts })
+    let bytes: u128 = parts
+        .iter()
+        .map(|part| u128::from(part.end - part.start))
+        .sum();
+    Some(if bytes > u128::from(length) {
+        Vec::new()
+    } else {
+        parts
+    })
 }
 
 fn one(spec: &str) -> Wanted {
-    let Some((first, last)) = spec.split_once('-') else { return Wanted::Invalid };
+    let Some((first, last)) = spec.split_once('-') else {
+        return Wanted::Invalid;
+    };
     let (first, last) = (first.trim(), last.trim());
     match (first.is_empty(), last.is_empty()) {
         (true, true) => Wanted::Invalid,
@@ -76,9 +102,13 @@ fn one(spec: &str) -> Wanted {
             Some(0) => Wanted::Registrys,
             Some(count) => Wanted::One(Spec::Last(count)),
         },
-        (false, true) => number(first).map_or(Wanted::Invalid, |first| Wanted::One(Spec::From(first, None))),
+        (false, true) => number(first).map_or(Wanted::Invalid, |first| {
+            Wanted::One(Spec::From(first, None))
+        }),
         (false, false) => match (number(first), number(last)) {
-            (Some(first), Some(last)) if first <= last => Wanted::One(Spec::From(first, Some(last))),
+            (Some(first), Some(last)) if first <= last => {
+                Wanted::One(Spec::From(first, Some(last)))
+            }
             _ => Wanted::Invalid,
         },
     }
@@ -86,7 +116,10 @@ fn one(spec: &str) -> Wanted {
 
 /// Digits only: `parse` alone would take a sign. What does not fit is refused, as the registry does.
 fn number(text: &str) -> Option<u64> {
-    text.bytes().all(|digit| digit.is_ascii_digit()).then(|| text.parse().ok()).flatten()
+    text.bytes()
+        .all(|digit| digit.is_ascii_digit())
+        .then(|| text.parse().ok())
+        .flatten()
 }
 
 impl Spec {
@@ -94,7 +127,9 @@ impl Spec {
     pub(super) fn within(self, length: u64) -> Option<Range<u64>> {
         match self {
             Self::From(first, _) if first >= length => None,
-            Self::From(first, last) => Some(first..last.map_or(length, |last| length.min(last.saturating_add(1)))),
+            Self::From(first, last) => {
+                Some(first..last.map_or(length, |last| length.min(last.saturating_add(1))))
+            }
             Self::Last(count) => Some(length.saturating_sub(count)..length),
         }
     }
@@ -121,8 +156,17 @@ mod tests {
             ("bytes=1500-", Ok(None)),
             ("bytes=2000-5000", Ok(None)),
             ("bytes=", Err(Wanted::Whole)),
-            ("bytes=0-1,4-5", Err(Wanted::Several(vec![Spec::From(0, Some(1)), Spec::From(4, Some(5))]))),
-            ("bytes=0-1,-0", Err(Wanted::Several(vec![Spec::From(0, Some(1))]))),
+            (
+                "bytes=0-1,4-5",
+                Err(Wanted::Several(vec![
+                    Spec::From(0, Some(1)),
+                    Spec::From(4, Some(5)),
+                ])),
+            ),
+            (
+                "bytes=0-1,-0",
+                Err(Wanted::Several(vec![Spec::From(0, Some(1))])),
+            ),
             ("bytes=0-1,5-4", Err(Wanted::Invalid)),
             ("bytes=-0", Err(Wanted::Registrys)),
             ("bytes=500-0", Err(Wanted::Invalid)),
@@ -149,14 +193,26 @@ mod tests {
             Wanted::Several(specs) => super::parts(&specs, 1500),
             other => panic!("{other:?}"),
         };
-        assert_eq!(parts("bytes=0-1,10-19,-5"), Some(vec![0..2, 10..20, 1495..1500]));
+        assert_eq!(
+            parts("bytes=0-1,10-19,-5"),
+            Some(vec![0..2, 10..20, 1495..1500])
+        );
         assert_eq!(parts("bytes=0-1,1500-,2-3"), Some(vec![0..2, 2..4]));
-        assert_eq!(parts("bytes=0-999,500-"), Some(Vec::new()), "they overlap: the whole is less");
+        assert_eq!(
+            parts("bytes=0-999,500-"),
+            Some(Vec::new()),
+            "they overlap: the whole is less"
+        );
         assert_eq!(parts("bytes=1500-,2000-"), None);
         let (all, twice) = (Spec::From(0, None), [Spec::From(0, None); 2]);
-        assert_eq!((all.within(u64::MAX), super::parts(&twice, u64::MAX)), (Some(0..u64::MAX), Some(Vec::new())));
+        assert_eq!(
+            (all.within(u64::MAX), super::parts(&twice, u64::MAX)),
+            (Some(0..u64::MAX), Some(Vec::new()))
+        );
         let many = |count| format!("bytes={}", vec!["0-0"; count].join(","));
-        assert!(matches!(parse(&many(RANGES_MAX)), Wanted::Several(specs) if specs.len() == RANGES_MAX));
+        assert!(
+            matches!(parse(&many(RANGES_MAX)), Wanted::Several(specs) if specs.len() == RANGES_MAX)
+        );
         assert_eq!(parse(&many(RANGES_MAX + 1)), Wanted::TooMany);
     }
 

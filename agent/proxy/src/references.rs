@@ -18,7 +18,11 @@ pub(super) fn translate(headers: &mut HeaderMap, mirrored: &Mirrored, upstream: 
     rewrite(headers, &LINK, |text| link(text, named));
 }
 
-fn rewrite(headers: &mut HeaderMap, name: &HeaderName, translated: impl Fn(&str) -> Option<String>) {
+fn rewrite(
+    headers: &mut HeaderMap,
+    name: &HeaderName,
+    translated: impl Fn(&str) -> Option<String>,
+) {
     if !headers.contains_key(name) {
         return;
     }
@@ -36,9 +40,12 @@ fn rewrite(headers: &mut HeaderMap, name: &HeaderName, translated: impl Fn(&str)
 /// A URL as the client has to ask for it; none if it cannot be read.
 fn named(text: &str, mirrored: &Mirrored, upstream: &Upstream) -> Option<String> {
     let url: Uri = resolve(&mirrored.url, text).ok()?;
-    let same =
-        matches!((upstream.origin_of(&url), upstream.origin_of(&mirrored.url)), (Ok(one), Ok(other)) if one == other);
-    Some(same.then(|| mirrored.back(&url)).flatten().unwrap_or_else(|| url.to_string()))
+    let same = matches!((upstream.origin_of(&url), upstream.origin_of(&mirrored.url)), (Ok(one), Ok(other)) if one == other);
+    Some(
+        same.then(|| mirrored.back(&url))
+            .flatten()
+            .unwrap_or_else(|| url.to_string()),
+    )
 }
 
 /// The URLs of a `Link` header, which stand in angle brackets (RFC 8288); none if one of them cannot be read.

@@ -45,7 +45,9 @@ pub(super) enum Refusal {
     )]
     EndpointsElsewhere,
     /// More ranges at once than are answered. The client may ask for them one by one.
-    #[error("too many ranges at once, or the registry alone has the blob: ask for one range at a time")]
+    #[error(
+        "too many ranges at once, or the registry alone has the blob: ask for one range at a time"
+    )]
     Ranges,
     /// The request has more header fields than anybody needs.
     #[error("the request has too many header fields")]
@@ -125,8 +127,16 @@ impl fmt::Display for Fault {
 
 impl Fault {
     pub(super) fn of(error: &UpstreamError) -> Self {
-        if let UpstreamError::Busy { status, retry_after, .. } = *error {
-            Self::Busy { status, retry_after }
+        if let UpstreamError::Busy {
+            status,
+            retry_after,
+            ..
+        } = *error
+        {
+            Self::Busy {
+                status,
+                retry_after,
+            }
         } else if error.is_refused() {
             Self::Forbidden
         } else if error.is_down() {
@@ -140,30 +150,48 @@ impl Fault {
 impl Refusal {
     fn status(&self) -> StatusCode {
         match self {
-            Self::Malformed(_) | Self::Unnamed | Self::Ranges | Self::Digest => StatusCode::BAD_REQUEST,
+            Self::Malformed(_) | Self::Unnamed | Self::Ranges | Self::Digest => {
+                StatusCode::BAD_REQUEST
+            }
             Self::Silent(_) => StatusCode::REQUEST_TIMEOUT,
             Self::TooManyHeaders => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::Renamed
             | Self::EndpointsAlone
             | Self::EndpointsElsewhere
             | Self::Forbidden { .. }
-            | Self::Upstream { fault: Fault::Forbidden, .. } => StatusCode::FORBIDDEN,
+            | Self::Upstream {
+                fault: Fault::Forbidden,
+                ..
+            } => StatusCode::FORBIDDEN,
             Self::Misdirected { .. } => StatusCode::MISDIRECTED_REQUEST,
             Self::RangeSyntax | Self::RangePastEnd { .. } => StatusCode::RANGE_NOT_SATISFIABLE,
-            Self::Upstream { fault: Fault::Busy { status, .. }, .. } => *status,
-            Self::Upstream { fault: Fault::Unreachable, .. } => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Upstream {
+                fault: Fault::Busy { status, .. },
+                ..
+            } => *status,
+            Self::Upstream {
+                fault: Fault::Unreachable,
+                ..
+            } => StatusCode::SERVICE_UNAVAILABLE,
             Self::Unavailable(error) => match **error {
                 OriginError::Busy { status, .. } => status,
                 _ => StatusCode::SERVICE_UNAVAILABLE,
             },
-            Self::Upstream { fault: Fault::Broken, .. } | Self::Wrong(_) => StatusCode::BAD_GATEWAY,
+            Self::Upstream {
+                fault: Fault::Broken,
+                ..
+            }
+            | Self::Wrong(_) => StatusCode::BAD_GATEWAY,
         }
     }
 
     /// When the client may ask again, if the registry has said so.
     fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Upstream { fault: Fault::Busy { retry_after, .. }, .. } => Some(*retry_after),
+            Self::Upstream {
+                fault: Fault::Busy { retry_after, .. },
+                ..
+            } => Some(*retry_after),
             Self::Unavailable(error) => match **error {
                 OriginError::Busy { retry_after, .. } => Some(retry_after),
                 _ => None,
@@ -193,18 +221,25 @@ pub(super) fn refuse(refusal: &Refusal, metrics: &Metrics) -> Response<AnswerBod
     let mut answer = match refusal {
         Refusal::Digest => digest_invalid(),
         Refusal::Unavailable(error) => match &**error {
-            OriginError::Busy { answer: Some(answer), .. } => return pass_on(Response::clone(answer)),
+            OriginError::Busy {
+                answer: Some(answer),
+                ..
+            } => return pass_on(Response::clone(answer)),
             _ => text(status, refusal),
         },
         _ => text(status, refusal),
     };
     if let Some(wait) = refusal.retry_after() {
         // Whole seconds, none of them too early.
-        answer.headers_mut().insert(RETRY_AFTER, wait.as_secs().saturating_add(1).into());
+        answer
+            .headers_mut()
+            .insert(RETRY_AFTER, wait.as_secs().saturating_add(1).into());
     }
     if matches!(refusal, Refusal::Malformed(_) | Refusal::Silent(_)) {
         // Who is not understood once may mean something else by what follows, too.
-        answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        answer
+            .headers_mut()
+            .insert(CONNECTION, HeaderValue::from_static("close"));
     }
     if let Refusal::RangePastEnd { length } = refusal
         && let Ok(value) = HeaderValue::try_from(format!("bytes */{length}"))
@@ -229,8 +264,14 @@ fn text(status: StatusCode, message: &Refusal) -> Response<AnswerBody> {
     let mut answer = Response::new(body::full(format!("{message}\n")));
     *answer.status_mut() = status;
     let headers = answer.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    headers.insert(HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
+    headers.insert(
+        HeaderName::from_static("x-content-type-options"),
+        HeaderValue::from_static("nosniff"),
+    );
     answer
 }
 
@@ -241,6 +282,8 @@ fn digest_invalid() -> Response<AnswerBody> {
     });
     let mut answer = Response::new(body::full(document.to_string()));
     *answer.status_mut() = StatusCode::BAD_REQUEST;
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    answer
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     answer
 }

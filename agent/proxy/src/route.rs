@@ -37,38 +37,61 @@ pub(super) enum Route {
 
 /// Judges the path of a request.
 pub(super) fn route(path: &str) -> Route {
-    let Some((folder, rest)) = path.split_once("/v2/").filter(|(folder, _)| is_folder(folder)) else {
+    let Some((folder, rest)) = path
+        .split_once("/v2/")
+        .filter(|(folder, _)| is_folder(folder))
+    else {
         return Route::Other;
     };
     // Two folders of one host are two registries.
-    let named = |name: &str| if folder.is_empty() { name.to_owned() } else { format!("{folder}/v2/{name}") };
-    if let Some((name, digest)) = rest.rsplit_once("/blobs/").filter(|(name, _)| is_name(name)) {
+    let named = |name: &str| {
+        if folder.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{folder}/v2/{name}")
+        }
+    };
+    if let Some((name, digest)) = rest
+        .rsplit_once("/blobs/")
+        .filter(|(name, _)| is_name(name))
+    {
         return match blob(digest) {
-            Blob::Is(digest) => Route::Blob { name: named(name), digest },
+            Blob::Is(digest) => Route::Blob {
+                name: named(name),
+                digest,
+            },
             // What stands below a folder need not be a registry.
             Blob::Malformed if folder.is_empty() => Route::MalformedDigest,
             Blob::Malformed | Blob::Other => Route::Other,
         };
     }
     match rest.rsplit_once("/manifests/") {
-        Some((name, reference)) if is_name(name) && is_reference(reference) => {
-            Route::Manifest { name: named(name), digest: reference.parse().ok() }
-        }
+        Some((name, reference)) if is_name(name) && is_reference(reference) => Route::Manifest {
+            name: named(name),
+            digest: reference.parse().ok(),
+        },
         _ => Route::Other,
     }
 }
 
 /// Whether a registry may stand below this path, as one does that a repository manager has among others. Empty or plain.
 fn is_folder(folder: &str) -> bool {
-    let character = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
-    let segment = |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(character);
-    folder.is_empty() || folder.strip_prefix('/').is_some_and(|folder| folder.split('/').all(segment))
+    let character =
+        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
+    let segment =
+        |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(character);
+    folder.is_empty()
+        || folder
+            .strip_prefix('/')
+            .is_some_and(|folder| folder.split('/').all(segment))
 }
 
 /// The tag that a path is about, if it is about one.
 pub(super) fn tag(path: &str) -> Option<&str> {
     let is_tag = matches!(route(path), Route::Manifest { digest: None, .. });
-    path.rsplit_once("/manifests/").map(|(_, tag)| tag).filter(|_| is_tag)
+    path.rsplit_once("/manifests/")
+        .map(|(_, tag)| tag)
+        .filter(|_| is_tag)
 }
 
 /// Whether a path is a registry's: what is neither a blob nor a manifest there is small, or changes.
@@ -103,8 +126,15 @@ pub(super) fn is_content(digest: &Digest) -> bool {
 
 /// `algorithm:encoded` by the grammar of the image specification, other than the two that are known here.
 fn is_foreign_digest(text: &str) -> bool {
-    let Some((algorithm, encoded)) = text.split_once(':') else { return false };
-    let component = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+    let Some((algorithm, encoded)) = text.split_once(':') else {
+        return false;
+    };
+    let component = |part: &str| {
+        !part.is_empty()
+            && part
+                .bytes()
+                .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
+    };
     let known = algorithm == "sha256" || algorithm == "sha512";
     let character = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'=' | b'_' | b'-');
     !known
@@ -121,16 +151,21 @@ fn is_name(name: &str) -> bool {
 
 fn is_component(component: &str) -> bool {
     let alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let ends = component.bytes().next().is_some_and(alphanumeric) && component.bytes().last().is_some_and(alphanumeric);
+    let ends = component.bytes().next().is_some_and(alphanumeric)
+        && component.bytes().last().is_some_and(alphanumeric);
     let separators = component.split(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit());
-    ends && separators.into_iter().all(|s| matches!(s, "" | "." | "_" | "__") || s.bytes().all(|b| b == b'-'))
+    ends && separators
+        .into_iter()
+        .all(|s| matches!(s, "" | "." | "_" | "__") || s.bytes().all(|b| b == b'-'))
 }
 
 fn is_reference(reference: &str) -> bool {
     let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     let tag = reference.len() <= TAG_BYTES_MAX
         && reference.bytes().next().is_some_and(word)
-        && reference.bytes().all(|byte| word(byte) || matches!(byte, b'.' | b'-'));
+        && reference
+            .bytes()
+            .all(|byte| word(byte) || matches!(byte, b'.' | b'-'));
     tag || reference.parse().is_ok_and(|digest| is_content(&digest))
 }
 
@@ -144,12 +179,24 @@ mod tests {
     fn only_the_plain_form_is_a_blob() {
         let hex = "ab".repeat(32);
         let good = format!("sha256:{hex}");
-        for name in ["a", "library/busybox", "a/b/c", "a.b_c__d---e/f0", "blobs/blobs"] {
+        for name in [
+            "a",
+            "library/busybox",
+            "a/b/c",
+            "a.b_c__d---e/f0",
+            "blobs/blobs",
+        ] {
             let path = format!("/v2/{name}/blobs/{good}");
-            assert!(matches!(route(&path), Route::Blob { name: n, .. } if n == name), "{path}");
+            assert!(
+                matches!(route(&path), Route::Blob { name: n, .. } if n == name),
+                "{path}"
+            );
             let path = format!("/api/docker/hub{path}");
             let below = format!("/api/docker/hub/v2/{name}");
-            assert!(matches!(route(&path), Route::Blob { name: n, .. } if n == below), "{path}");
+            assert!(
+                matches!(route(&path), Route::Blob { name: n, .. } if n == below),
+                "{path}"
+            );
         }
         for path in [
             format!("/v2//blobs/{good}"),
@@ -187,10 +234,21 @@ mod tests {
             assert_eq!(route(&path), Route::Other, "{path}");
         }
         let file = TaskId::file([7; 32]).digest().to_string();
-        for text in
-            ["", "x", "sha256:", &format!("sha256:{hex}0"), &format!("SHA256:{hex}"), "sha256:..", "a:b:c", &file]
-        {
-            assert_eq!(route(&format!("/v2/a/blobs/{text}")), Route::MalformedDigest, "{text}");
+        for text in [
+            "",
+            "x",
+            "sha256:",
+            &format!("sha256:{hex}0"),
+            &format!("SHA256:{hex}"),
+            "sha256:..",
+            "a:b:c",
+            &file,
+        ] {
+            assert_eq!(
+                route(&format!("/v2/a/blobs/{text}")),
+                Route::MalformedDigest,
+                "{text}"
+            );
         }
     }
 
@@ -198,14 +256,21 @@ mod tests {
     fn manifests_are_tags_and_digests() {
         let good = format!("sha256:{}", "ab".repeat(32));
         for reference in ["latest", "v1.2-rc_3", &good] {
-            let expected = Route::Manifest { name: "a/b".into(), digest: reference.parse().ok() };
+            let expected = Route::Manifest {
+                name: "a/b".into(),
+                digest: reference.parse().ok(),
+            };
             let path = format!("/v2/a/b/manifests/{reference}");
             assert_eq!(route(&path), expected);
             assert_eq!(tag(&path), (reference != good).then_some(reference));
         }
         for reference in ["", ".x", "a/b", "sha256:ab", "a%2fb"] {
             let path = format!("/v2/a/b/manifests/{reference}");
-            assert_eq!((route(&path), tag(&path)), (Route::Other, None), "{reference}");
+            assert_eq!(
+                (route(&path), tag(&path)),
+                (Route::Other, None),
+                "{reference}"
+            );
         }
     }
 

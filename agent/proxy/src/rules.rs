@@ -17,8 +17,8 @@ const ANY_BLOB: &str = "sha256:0000000000000000000000000000000000000000000000000
 
 /// The endings of packages, which a mirror shares without a rule. Indexes and checksums are small or compressed on the way, so they pass.
 const PACKAGES: [&str; 14] = [
-    ".aar", ".apk", ".conda", ".crate", ".deb", ".gem", ".jar", ".nupkg", ".rpm", ".tar.bz2", ".tar.gz", ".tgz",
-    ".whl", ".zip",
+    ".aar", ".apk", ".conda", ".crate", ".deb", ".gem", ".jar", ".nupkg", ".rpm", ".tar.bz2",
+    ".tar.gz", ".tgz", ".whl", ".zip",
 ];
 
 /// The rules, ready to be asked.
@@ -44,14 +44,27 @@ pub struct Decision<'a> {
 
 impl Decision<'_> {
     /// Neither for the swarm nor rewritten.
-    pub const DIRECT: Self =
-        Self { blobs: false, files: false, direct: false, use_https: false, redirect: None, filter: None };
+    pub const DIRECT: Self = Self {
+        blobs: false,
+        files: false,
+        direct: false,
+        use_https: false,
+        redirect: None,
+        filter: None,
+    };
     /// Blobs are for the swarm, and nothing is rewritten.
-    pub const SWARM: Self = Self { blobs: true, ..Self::DIRECT };
+    pub const SWARM: Self = Self {
+        blobs: true,
+        ..Self::DIRECT
+    };
 
     /// Why the swarm may not answer.
     pub(super) fn miss(&self) -> Miss {
-        if self.direct { Miss::Direct } else { Miss::Unruled }
+        if self.direct {
+            Miss::Direct
+        } else {
+            Miss::Unruled
+        }
     }
 
     /// The URL after the rewrite.
@@ -63,12 +76,23 @@ impl Decision<'_> {
             return Ok(url);
         }
         let parts = url.into_parts();
-        let scheme = if self.use_https { Scheme::HTTPS } else { parts.scheme.unwrap_or(Scheme::HTTP) };
-        let host = self.redirect.map(ToString::to_string).or(parts.authority.as_ref().map(ToString::to_string));
+        let scheme = if self.use_https {
+            Scheme::HTTPS
+        } else {
+            parts.scheme.unwrap_or(Scheme::HTTP)
+        };
+        let host = self
+            .redirect
+            .map(ToString::to_string)
+            .or(parts.authority.as_ref().map(ToString::to_string));
         Uri::builder()
             .scheme(scheme)
             .authority(host.unwrap_or_default())
-            .path_and_query(parts.path_and_query.unwrap_or_else(|| PathAndQuery::from_static("/")))
+            .path_and_query(
+                parts
+                    .path_and_query
+                    .unwrap_or_else(|| PathAndQuery::from_static("/")),
+            )
             .build()
     }
 }
@@ -89,21 +113,34 @@ impl Rules {
         if self.0.is_empty() {
             return Decision::SWARM;
         }
-        self.0.iter().find(|rule| rule.regex.is_match(url)).map_or(Decision::DIRECT, |rule| Decision {
-            blobs: !rule.direct,
-            files: !rule.direct,
-            direct: rule.direct,
-            use_https: rule.use_https,
-            redirect: rule.redirect.as_ref(),
-            filter: rule.filter.as_deref(),
-        })
+        self.0
+            .iter()
+            .find(|rule| rule.regex.is_match(url))
+            .map_or(Decision::DIRECT, |rule| Decision {
+                blobs: !rule.direct,
+                files: !rule.direct,
+                direct: rule.direct,
+                use_https: rule.use_https,
+                redirect: rule.redirect.as_ref(),
+                filter: rule.filter.as_deref(),
+            })
     }
 
     /// The same for a request to a mirror: images and packages go to the swarm, other files if a rule names them. Nothing is rewritten.
     pub(super) fn decide_mirrored(&self, method: &Method, url: &Uri) -> Decision<'_> {
-        let Decision { files, direct, filter, .. } = self.decide(method, &url.to_string());
+        let Decision {
+            files,
+            direct,
+            filter,
+            ..
+        } = self.decide(method, &url.to_string());
         let is_package = PACKAGES.iter().any(|ending| url.path().ends_with(ending));
-        Decision { files: files || is_package && !direct, direct, filter, ..Decision::SWARM }
+        Decision {
+            files: files || is_package && !direct,
+            direct,
+            filter,
+            ..Decision::SWARM
+        }
     }
 
     /// The same, where a rule about the blobs of a repository is one about its manifests as well, unless a rule names these. People
@@ -112,9 +149,14 @@ impl Rules {
         let text = url.to_string();
         let named = self.0.iter().any(|rule| rule.regex.is_match(&text));
         match text.rsplit_once("/manifests/") {
-            Some((repository, _)) if !named && matches!(route(url.path()), Route::Manifest { .. }) => {
+            Some((repository, _))
+                if !named && matches!(route(url.path()), Route::Manifest { .. }) =>
+            {
                 let blob = format!("{repository}/blobs/{ANY_BLOB}");
-                Decision { blobs: self.decide(method, &blob).blobs, ..Decision::DIRECT }
+                Decision {
+                    blobs: self.decide(method, &blob).blobs,
+                    ..Decision::DIRECT
+                }
             }
             _ => self.decide(method, &text),
         }
@@ -133,17 +175,29 @@ mod tests {
     use super::*;
 
     fn rule(regex: &str, direct: bool, use_https: bool) -> Rule {
-        Rule { regex: regex.parse().unwrap(), direct, use_https, redirect: None, filter: None }
+        Rule {
+            regex: regex.parse().unwrap(),
+            direct,
+            use_https,
+            redirect: None,
+            filter: None,
+        }
     }
 
     fn redirect(regex: &str, direct: bool, use_https: bool, host: &str) -> Rule {
-        Rule { redirect: Some(host.parse().unwrap()), ..rule(regex, direct, use_https) }
+        Rule {
+            redirect: Some(host.parse().unwrap()),
+            ..rule(regex, direct, use_https)
+        }
     }
 
     /// What becomes of a GET: whether the swarm may answer it, and what it has become.
     fn outcome(rules: &Rules, method: &Method, url: &str) -> (bool, String) {
         let decision = rules.decide(method, url);
-        (decision.blobs, decision.rewrite(url.parse().unwrap()).unwrap().to_string())
+        (
+            decision.blobs,
+            decision.rewrite(url.parse().unwrap()).unwrap().to_string(),
+        )
     }
 
     /// Dragonfly v1's TestMatch, and what its code does beyond that.
@@ -162,16 +216,31 @@ mod tests {
         let moved = [redirect("/a/f", false, false, "r")];
         let narrow = [
             rule("^http://plain\\.example/", true, true),
-            redirect("^http://old\\.example(:80)?/", true, false, "new.example:5000"),
+            redirect(
+                "^http://old\\.example(:80)?/",
+                true,
+                false,
+                "new.example:5000",
+            ),
             redirect("//both\\.example/", false, true, "new.example"),
             rule("[?&]swarm=yes$", false, false),
             rule("(?i)CASE", false, false),
         ];
         for (rules, url, swarm, becomes) in [
             // An expression is searched anywhere in the URL, and where none is found the request is direct.
-            (&blobs[..], "http://index.docker.io/v2/blobs/sha256/xxx", SWARM, None),
+            (
+                &blobs[..],
+                "http://index.docker.io/v2/blobs/sha256/xxx",
+                SWARM,
+                None,
+            ),
             (&blobs, "http://index.docker.io/v2/auth", DIRECT, None),
-            (&blobs, "http://h/v2/a/manifests/1?at=/blobs/sha256/", SWARM, None),
+            (
+                &blobs,
+                "http://h/v2/a/manifests/1?at=/blobs/sha256/",
+                SWARM,
+                None,
+            ),
             (&blobs, "http://h/v2/BLOBS/SHA256/", DIRECT, None),
             // The first match decides, and nothing of a later one is added.
             (&five, "http://h/a", SWARM, None),
@@ -183,25 +252,71 @@ mod tests {
             (&five, "http://h/other", DIRECT, None),
             (&moved, "http://h/a/f", SWARM, Some("http://r/a/f")),
             // Rewrites hold for direct requests too; scheme, path and query stay unless a rule says otherwise.
-            (&narrow, "http://plain.example/v2/", DIRECT, Some("https://plain.example/v2/")),
+            (
+                &narrow,
+                "http://plain.example/v2/",
+                DIRECT,
+                Some("https://plain.example/v2/"),
+            ),
             (&narrow, "http://plainXexample/v2/", DIRECT, None),
             (&narrow, "http://h/?to=http://plain.example/", DIRECT, None),
-            (&narrow, "http://old.example/v2/a?b=c", DIRECT, Some("http://new.example:5000/v2/a?b=c")),
-            (&narrow, "http://old.example:80/v2/a", DIRECT, Some("http://new.example:5000/v2/a")),
-            (&narrow, "http://both.example/v2/a", SWARM, Some("https://new.example/v2/a")),
-            (&narrow, "https://both.example/v2/a", SWARM, Some("https://new.example/v2/a")),
+            (
+                &narrow,
+                "http://old.example/v2/a?b=c",
+                DIRECT,
+                Some("http://new.example:5000/v2/a?b=c"),
+            ),
+            (
+                &narrow,
+                "http://old.example:80/v2/a",
+                DIRECT,
+                Some("http://new.example:5000/v2/a"),
+            ),
+            (
+                &narrow,
+                "http://both.example/v2/a",
+                SWARM,
+                Some("https://new.example/v2/a"),
+            ),
+            (
+                &narrow,
+                "https://both.example/v2/a",
+                SWARM,
+                Some("https://new.example/v2/a"),
+            ),
             (&narrow, "http://h:8080/file?swarm=yes", SWARM, None),
             (&narrow, "http://h:8080/file?swarm=yes&more", DIRECT, None),
             (&narrow, "http://h/case", SWARM, None),
         ] {
             let rules = Rules::new(rules);
-            assert_eq!(outcome(&rules, &Method::GET, url), (swarm, becomes.unwrap_or(url).to_owned()), "{url}");
+            assert_eq!(
+                outcome(&rules, &Method::GET, url),
+                (swarm, becomes.unwrap_or(url).to_owned()),
+                "{url}"
+            );
             // Nothing else than a GET is touched, whatever it matches.
-            for method in [Method::HEAD, Method::POST, Method::PUT, Method::PATCH, Method::DELETE, Method::OPTIONS] {
-                assert_eq!(outcome(&rules, &method, url), (DIRECT, url.to_owned()), "{method} {url}");
+            for method in [
+                Method::HEAD,
+                Method::POST,
+                Method::PUT,
+                Method::PATCH,
+                Method::DELETE,
+                Method::OPTIONS,
+            ] {
+                assert_eq!(
+                    outcome(&rules, &method, url),
+                    (DIRECT, url.to_owned()),
+                    "{method} {url}"
+                );
             }
         }
-        assert_eq!(Rules::default().decide(&Method::GET, "http://h/any"), Decision::SWARM);
-        assert_eq!(Rules::default().decide(&Method::HEAD, "http://h/any"), Decision::DIRECT);
+        assert_eq!(
+            Rules::default().decide(&Method::GET, "http://h/any"),
+            Decision::SWARM
+        );
+        assert_eq!(
+            Rules::default().decide(&Method::HEAD, "http://h/any"),
+            Decision::DIRECT
+        );
     }
 }

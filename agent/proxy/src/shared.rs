@@ -11,7 +11,10 @@ use darter_config::HostPort;
 use darter_images::manifest::{self, MANIFEST_TYPES};
 use darter_images::{ImageName, ImagePart, Images};
 use darter_upstream::content_length;
-use http::header::{ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT, WWW_AUTHENTICATE};
+use http::header::{
+    ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT,
+    WWW_AUTHENTICATE,
+};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 
 use super::Proxy;
@@ -49,23 +52,41 @@ impl PartRequest {
             Route::MalformedDigest | Route::Other => return None,
         };
         let name = ImageName::of_path(registry, request.uri().path())?;
-        Some(Self { name, is_manifest, is_head, headers: request.headers().clone() })
+        Some(Self {
+            name,
+            is_manifest,
+            is_head,
+            headers: request.headers().clone(),
+        })
     }
 
     /// A client that pushes asks with HEAD what it may leave out, and must get the registry's own answer. A runtime that pushes
     /// accepts the one type that it has; one that pulls accepts several.
     fn is_pull(&self) -> bool {
-        let texts = |name| self.headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
-        let is_runtime = texts(USER_AGENT).any(|agent| RUNTIMES.iter().any(|name| agent.starts_with(name)));
-        let accepted = MANIFEST_TYPES.iter().filter(|(name, _)| texts(ACCEPT).any(|accept| accept.contains(name)));
+        let texts = |name| {
+            self.headers
+                .get_all(name)
+                .iter()
+                .filter_map(|value| value.to_str().ok())
+        };
+        let is_runtime =
+            texts(USER_AGENT).any(|agent| RUNTIMES.iter().any(|name| agent.starts_with(name)));
+        let accepted = MANIFEST_TYPES
+            .iter()
+            .filter(|(name, _)| texts(ACCEPT).any(|accept| accept.contains(name)));
         !self.is_head || self.is_manifest && is_runtime && accepted.count() > 1
     }
 
     /// Whether the registry has had its say and does not give the part. Many answer 401 or 403 for a repository that they lack.
     fn is_unmet_by(&self, came: &Answer) -> bool {
-        let Ok(answer) = came else { return is_down(came) };
-        let challenge =
-            answer.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let Ok(answer) = came else {
+            return is_down(came);
+        };
+        let challenge = answer
+            .headers()
+            .get(WWW_AUTHENTICATE)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default();
         match answer.status() {
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN => true,
             StatusCode::UNAUTHORIZED => {
@@ -83,8 +104,13 @@ impl Proxy {
         request: Option<PartRequest>,
         from_registry: impl Future<Output = Answer>,
     ) -> Answer {
-        let Some((images, request)) = self.images.as_ref().zip(request) else { return from_registry.await };
-        let is_shared = images.repositories().policy(request.name.repository()).shared
+        let Some((images, request)) = self.images.as_ref().zip(request) else {
+            return from_registry.await;
+        };
+        let is_shared = images
+            .repositories()
+            .policy(request.name.repository())
+            .shared
             && request.is_pull()
             && !is_anew(&request.headers);
         // A registry that is gone may take seconds to fail, for each layer.
@@ -95,8 +121,11 @@ impl Proxy {
             return Ok(answer);
         }
         let came = from_registry.await;
-        if let Some(manifest) =
-            came.as_ref().ok().filter(|_| request.is_manifest).and_then(|it| manifest_in(&request.name, it))
+        if let Some(manifest) = came
+            .as_ref()
+            .ok()
+            .filter(|_| request.is_manifest)
+            .and_then(|it| manifest_in(&request.name, it))
         {
             images.note_pulled(request.name.clone(), manifest);
         }
@@ -114,11 +143,15 @@ impl Proxy {
     /// Answers `/v2/` for a registry that is gone and has shared repositories: docker and podman ask for nothing else before that.
     pub(super) fn or_shared_root(&self, registry: &str, came: Answer) -> Answer {
         let shared = self.images.as_ref().zip(registry.parse::<HostPort>().ok());
-        if !is_down(&came) || !shared.is_some_and(|(images, registry)| images.repositories().shares_any(&registry)) {
+        if !is_down(&came)
+            || !shared.is_some_and(|(images, registry)| images.repositories().shares_any(&registry))
+        {
             return came;
         }
         let mut answer = Response::new(body::full("{}"));
-        answer.headers_mut().insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
+        answer
+            .headers_mut()
+            .insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
         Ok(answer)
     }
 
@@ -131,8 +164,13 @@ impl Proxy {
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
         let mut headers = described(&part.digest);
         if request.is_manifest {
-            let Some(kind) = part.manifest else { return Ok(None) };
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static(manifest::media_type(kind)));
+            let Some(kind) = part.manifest else {
+                return Ok(None);
+            };
+            headers.insert(
+                CONTENT_TYPE,
+                HeaderValue::from_static(manifest::media_type(kind)),
+            );
             headers.remove(CACHE_CONTROL);
         }
         if request.is_head {
@@ -145,8 +183,16 @@ impl Proxy {
         if ranges.len() > 1 {
             return Err(Refusal::Ranges);
         }
-        let delivery = Delivery { task: part.task(), length: part.length, headers, part: ranges.pop() };
-        match images.open(part, delivery.part.clone().unwrap_or(0..part.length)).await {
+        let delivery = Delivery {
+            task: part.task(),
+            length: part.length,
+            headers,
+            part: ranges.pop(),
+        };
+        match images
+            .open(part, delivery.part.clone().unwrap_or(0..part.length))
+            .await
+        {
             Ok(bytes) => Ok(Some(self.delivered(delivery, None, bytes))),
             Err(error) => {
                 tracing::warn!(part = %request.name, error = chain(&error), "a node has the image, but a part of it did not come");
@@ -163,7 +209,9 @@ fn manifest_in(name: &ImageName, answer: &Response<AnswerBody>) -> Option<ImageP
     }
     let headers = answer.headers();
     Some(ImagePart {
-        digest: name.digest().or_else(|| headers.get(DIGEST)?.to_str().ok()?.parse().ok())?,
+        digest: name
+            .digest()
+            .or_else(|| headers.get(DIGEST)?.to_str().ok()?.parse().ok())?,
         length: content_length(headers).ok()??,
         manifest: Some(manifest::named(known_type(headers)?)?),
     })

@@ -25,7 +25,9 @@ use darter_tracker::NodeId;
 use darter_upstream::{BlobOrigin, ProxyBody};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use http::header::{ACCEPT, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderValue};
+use http::header::{
+    ACCEPT, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderValue,
+};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Method, Request, Response, StatusCode, Uri};
@@ -68,9 +70,14 @@ impl TagTtls {
 
     /// For `scheme://host:port`.
     fn of(&self, registry: &str) -> Duration {
-        let address = registry.split_once("://").and_then(|(_, address)| Endpoint::parse(address, None).ok());
-        let named =
-            address.and_then(|address| self.registries.iter().find(|(pattern, _)| address.is_meant_by(pattern)));
+        let address = registry
+            .split_once("://")
+            .and_then(|(_, address)| Endpoint::parse(address, None).ok());
+        let named = address.and_then(|address| {
+            self.registries
+                .iter()
+                .find(|(pattern, _)| address.is_meant_by(pattern))
+        });
         named.map_or(self.default, |(_, ttl)| *ttl)
     }
 }
@@ -78,14 +85,24 @@ impl TagTtls {
 /// The members that keep for the cluster what tags mean. Tests of the proxy have a home of their own.
 pub trait TagHomes: Send + Sync {
     /// See [`tracker::tags::TagHomes::ask`].
-    fn ask(&self, tag: TagId, accepts: Accepts, fresh: Duration) -> BoxFuture<'_, Option<(Meaning, Duration)>>;
+    fn ask(
+        &self,
+        tag: TagId,
+        accepts: Accepts,
+        fresh: Duration,
+    ) -> BoxFuture<'_, Option<(Meaning, Duration)>>;
 
     /// See [`tracker::tags::TagHomes::tell`].
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, ()>;
 }
 
 impl TagHomes for tracker::tags::TagHomes {
-    fn ask(&self, tag: TagId, accepts: Accepts, fresh: Duration) -> BoxFuture<'_, Option<(Meaning, Duration)>> {
+    fn ask(
+        &self,
+        tag: TagId,
+        accepts: Accepts,
+        fresh: Duration,
+    ) -> BoxFuture<'_, Option<(Meaning, Duration)>> {
         Self::ask(self, tag, accepts, fresh).boxed()
     }
 
@@ -135,7 +152,12 @@ impl Question {
     /// Of what is the same for whoever asks: a manifest's digest, for one.
     pub(super) fn plain(repository: &Repository, name: &str) -> Self {
         let tag = TagId::new(&repository.registry, &repository.name, name);
-        Self { tag, accepts: Accepts::new([]), fresh: Duration::ZERO, anew: false }
+        Self {
+            tag,
+            accepts: Accepts::new([]),
+            fresh: Duration::ZERO,
+            anew: false,
+        }
     }
 
     /// What a repository gave last to somebody who came as anybody could. No manifest has this name.
@@ -159,21 +181,40 @@ impl Tags {
 
     /// The same with others.
     pub(super) fn with(self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
-        Self { ttls, homes, ..self }
+        Self {
+            ttls,
+            homes,
+            ..self
+        }
     }
 
     /// The question that a request for a tag asks; none where only the registry can answer it.
-    pub(super) fn question(&self, head: &Parts, repository: &Repository, tag: &str) -> Option<Question> {
+    pub(super) fn question(
+        &self,
+        head: &Parts,
+        repository: &Repository,
+        tag: &str,
+    ) -> Option<Question> {
         let fresh = self.ttls.of(&repository.registry);
         if (fresh.is_zero() && !self.remembers) || !is_usual(&head.headers) {
             return None;
         }
-        let values = head.headers.get_all(ACCEPT).iter().map(|value| value.to_str().ok());
+        let values = head
+            .headers
+            .get_all(ACCEPT)
+            .iter()
+            .map(|value| value.to_str().ok());
         // A comma in quotes does not end a media range; nobody asks for a manifest like that.
-        let values: Vec<&str> =
-            values.map(|value| value.filter(|value| !value.contains('"'))).collect::<Option<_>>()?;
+        let values: Vec<&str> = values
+            .map(|value| value.filter(|value| !value.contains('"')))
+            .collect::<Option<_>>()?;
         let tag = TagId::new(&repository.registry, &repository.name, tag);
-        Some(Question { tag, accepts: Accepts::new(values), fresh, anew: is_anew(&head.headers) })
+        Some(Question {
+            tag,
+            accepts: Accepts::new(values),
+            fresh,
+            anew: is_anew(&head.headers),
+        })
     }
 
     /// Forgets a tag, here and at its homes.
@@ -190,8 +231,20 @@ impl Tags {
     async fn ask_home(&self, question: &Question) -> Option<Meaning> {
         // Before it is asked, so that the answer is taken for older rather than younger than it is.
         let now = now();
-        let (meaning, age) = self.homes.ask(question.tag, question.accepts, question.fresh).await?;
-        self.held().tell(SELF, question.tag, TagNews::Means { accepts: question.accepts, meaning, age }, now);
+        let (meaning, age) = self
+            .homes
+            .ask(question.tag, question.accepts, question.fresh)
+            .await?;
+        self.held().tell(
+            SELF,
+            question.tag,
+            TagNews::Means {
+                accepts: question.accepts,
+                meaning,
+                age,
+            },
+            now,
+        );
         Some(meaning)
     }
 
@@ -201,7 +254,11 @@ impl Tags {
             return self.note(question, meaning);
         }
         let now = Instant::now();
-        let news = TagNews::Means { accepts: question.accepts, meaning, age: now.saturating_duration_since(asked) };
+        let news = TagNews::Means {
+            accepts: question.accepts,
+            meaning,
+            age: now.saturating_duration_since(asked),
+        };
         self.held().tell(SELF, question.tag, news, now.into_std());
         self.homes.tell(question.tag, news).await;
     }
@@ -213,7 +270,11 @@ impl Tags {
         if !self.remembers || known.is_some_and(|(known, _)| known == meaning) {
             return;
         }
-        let news = TagNews::Means { accepts, meaning, age: Duration::ZERO };
+        let news = TagNews::Means {
+            accepts,
+            meaning,
+            age: Duration::ZERO,
+        };
         self.held().tell(SELF, question.tag, news, now);
         self.tell_meanwhile(question.tag, news);
     }
@@ -222,10 +283,17 @@ impl Tags {
     pub(super) async fn recall(&self, question: &Question) -> Option<(Meaning, Duration)> {
         let Question { tag, accepts, .. } = *question;
         let own = self.held().meaning(tag, accepts, TTL_MAX, now());
-        let younger = self.homes.ask(tag, accepts, own.map_or(TTL_MAX, |(_, age)| age)).await;
+        let younger = self
+            .homes
+            .ask(tag, accepts, own.map_or(TTL_MAX, |(_, age)| age))
+            .await;
         if younger.is_none() {
             // The home may have let others wait for what this agent finds out.
-            let known = own.map(|(meaning, age)| TagNews::Means { accepts, meaning, age });
+            let known = own.map(|(meaning, age)| TagNews::Means {
+                accepts,
+                meaning,
+                age,
+            });
             self.tell_meanwhile(tag, known.unwrap_or(TagNews::Failed { accepts }));
         }
         younger.or(own)
@@ -249,7 +317,14 @@ impl Tags {
 
     /// Lets another ask.
     async fn failed(&self, question: &Question) {
-        self.homes.tell(question.tag, TagNews::Failed { accepts: question.accepts }).await;
+        self.homes
+            .tell(
+                question.tag,
+                TagNews::Failed {
+                    accepts: question.accepts,
+                },
+            )
+            .await;
     }
 
     fn held(&self) -> MutexGuard<'_, HeldTags> {
@@ -264,8 +339,13 @@ fn now() -> std::time::Instant {
 
 /// Whether a client wants no answer of before (RFC 9111, section 5.2.1.4).
 pub(super) fn is_anew(headers: &HeaderMap) -> bool {
-    let values = headers.get_all(CACHE_CONTROL).iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).any(|directive| directive.trim().eq_ignore_ascii_case("no-cache"))
+    let values = headers
+        .get_all(CACHE_CONTROL)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    values
+        .flat_map(|value| value.split(','))
+        .any(|directive| directive.trim().eq_ignore_ascii_case("no-cache"))
 }
 
 /// A meaning or why there is none, for all who ask; or for one, the registry's refusal, where that needs no words.
@@ -281,7 +361,8 @@ impl Proxy {
     ) -> Result<Response<AnswerBody>, Refusal> {
         let asked = head.clone();
         let answer = self.ask_for_tag(head, &repository, &question).await;
-        self.or_remembered(&asked, &repository, &question, answer).await
+        self.or_remembered(&asked, &repository, &question, answer)
+            .await
     }
 
     async fn ask_for_tag(
@@ -320,7 +401,12 @@ impl Proxy {
     }
 
     /// What a tag means. Clients of this agent that ask at the same time are told the same, whoever they are: it gives them nothing.
-    async fn resolve(&self, head: &Parts, repository: &Repository, question: &Question) -> Resolved {
+    async fn resolve(
+        &self,
+        head: &Parts,
+        repository: &Repository,
+        question: &Question,
+    ) -> Resolved {
         let ask = async {
             match self.tags.ask_home(question).await {
                 Some(meaning) => {
@@ -330,10 +416,18 @@ impl Proxy {
                 None => self.ask_registry(head, repository, question).await,
             }
         };
-        self.tags.asking.join(Same::tag(&question.tag, &question.accepts), ask).await
+        self.tags
+            .asking
+            .join(Same::tag(&question.tag, &question.accepts), ask)
+            .await
     }
 
-    async fn ask_registry(&self, head: &Parts, repository: &Repository, question: &Question) -> Resolved {
+    async fn ask_registry(
+        &self,
+        head: &Parts,
+        repository: &Repository,
+        question: &Question,
+    ) -> Resolved {
         let asked = Instant::now();
         let mut request = Request::from_parts(head.clone(), ProxyBody::empty());
         *request.method_mut() = Method::HEAD;
@@ -350,7 +444,9 @@ impl Proxy {
             Err(failed) => Came::All(Err(failed)),
             // A challenge needs no body, and a registry that is overloaded or limits the rate is not asked again. Of other refusals the
             // client gets the registry's own words.
-            Ok(Read::Whole(mut answer)) if answer.status() == StatusCode::UNAUTHORIZED || is_out(answer.status()) => {
+            Ok(Read::Whole(mut answer))
+                if answer.status() == StatusCode::UNAUTHORIZED || is_out(answer.status()) =>
+            {
                 if head.method != Method::HEAD {
                     answer.headers_mut().remove(CONTENT_LENGTH);
                 }
@@ -367,10 +463,24 @@ impl Proxy {
         repository: &Repository,
         meaning: Meaning,
     ) -> Result<Option<Response<AnswerBody>>, Refusal> {
-        let Some(url) = url_of(&head.uri, &meaning) else { return Ok(None) };
-        let origin = BlobOrigin { url, headers: head.headers.clone(), version: None, part: None };
-        match self.authorizer.blob(&origin, repository, &meaning.digest).await {
-            Verdict::Granted { length, mut headers } if length == meaning.length && can_be_held(length, &headers) => {
+        let Some(url) = url_of(&head.uri, &meaning) else {
+            return Ok(None);
+        };
+        let origin = BlobOrigin {
+            url,
+            headers: head.headers.clone(),
+            version: None,
+            part: None,
+        };
+        match self
+            .authorizer
+            .blob(&origin, repository, &meaning.digest)
+            .await
+        {
+            Verdict::Granted {
+                length,
+                mut headers,
+            } if length == meaning.length && can_be_held(length, &headers) => {
                 // It was not asked for by this name.
                 if let Ok(digest) = HeaderValue::try_from(meaning.digest.to_string()) {
                     headers.insert(DIGEST, digest);
@@ -378,7 +488,8 @@ impl Proxy {
                 if head.method == Method::HEAD {
                     return Ok(Some(described(meaning, headers)));
                 }
-                self.held_manifest(&origin, repository, meaning.digest, length, headers).await
+                self.held_manifest(&origin, repository, meaning.digest, length, headers)
+                    .await
             }
             Verdict::Refused(answer) if answer.status() == StatusCode::UNAUTHORIZED => {
                 Ok(Some(respond::pass_on(answer)))
@@ -392,7 +503,9 @@ impl Proxy {
 fn described(meaning: Meaning, mut headers: HeaderMap) -> Response<AnswerBody> {
     headers.remove(ACCEPT_RANGES);
     headers.insert(CONTENT_LENGTH, meaning.length.into());
-    headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static(media_type(meaning.media_type)));
+    headers
+        .entry(CONTENT_TYPE)
+        .or_insert(HeaderValue::from_static(media_type(meaning.media_type)));
     let mut answer = Response::new(body::full(Bytes::new()));
     *answer.headers_mut() = headers;
     answer
@@ -402,6 +515,7 @@ fn described(meaning: Meaning, mut headers: HeaderMap) -> Response<AnswerBody> {
 pub(super) fn url_of(url: &Uri, meaning: &Meaning) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/manifests/")?;
     let mut parts = url.clone().into_parts();
-    parts.path_and_query = Some(PathAndQuery::try_from(format!("{repository}/manifests/{}", meaning.digest)).ok()?);
+    parts.path_and_query =
+        Some(PathAndQuery::try_from(format!("{repository}/manifests/{}", meaning.digest)).ok()?);
     Uri::from_parts(parts).ok()
 }

@@ -35,7 +35,10 @@ pub struct Pair {
 
 impl Clone for Pair {
     fn clone(&self) -> Self {
-        Self { chain: self.chain.clone(), key: self.key.clone_key() }
+        Self {
+            chain: self.chain.clone(),
+            key: self.key.clone_key(),
+        }
     }
 }
 
@@ -60,9 +63,16 @@ impl TlsError {
     /// Whether the client has said that it does not trust the certificate: Go's clients call it bad, OpenSSL's its CA unknown.
     pub(super) fn is_distrust(&self) -> bool {
         use rustls::AlertDescription::{BadCertificate, CertificateUnknown, UnknownCA};
-        let Self::Handshake(error) = self else { return false };
+        let Self::Handshake(error) = self else {
+            return false;
+        };
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-        matches!(cause, Some(rustls::Error::AlertReceived(BadCertificate | CertificateUnknown | UnknownCA)))
+        matches!(
+            cause,
+            Some(rustls::Error::AlertReceived(
+                BadCertificate | CertificateUnknown | UnknownCA
+            ))
+        )
     }
 }
 
@@ -82,29 +92,41 @@ impl Identity {
     }
 
     fn new(Pair { chain, key }: Pair, protocols: &[&[u8]]) -> Result<Self, TlsError> {
-        let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-            .with_safe_default_protocol_versions()
-            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-            .map_err(TlsError::Pair)?;
+        let mut config =
+            ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+                .with_safe_default_protocol_versions()
+                .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+                .map_err(TlsError::Pair)?;
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Ok(Self(Arc::new(config)))
     }
 
     /// Takes a client's handshake. A client that names a host must name `expected`, where that is given.
-    pub(super) async fn accept<I>(&self, io: I, expected: Option<&str>) -> Result<TlsStream<I>, TlsError>
+    pub(super) async fn accept<I>(
+        &self,
+        io: I,
+        expected: Option<&str>,
+    ) -> Result<TlsStream<I>, TlsError>
     where
         I: AsyncRead + AsyncWrite + Unpin,
     {
         let handshake = async {
-            let hello = LazyConfigAcceptor::new(Acceptor::default(), io).await.map_err(TlsError::Handshake)?;
+            let hello = LazyConfigAcceptor::new(Acceptor::default(), io)
+                .await
+                .map_err(TlsError::Handshake)?;
             if let (Some(expected), Some(name)) = (expected, hello.client_hello().server_name())
                 && !name.eq_ignore_ascii_case(expected)
             {
                 return Err(TlsError::OtherName(name.to_owned()));
             }
-            hello.into_stream(Arc::clone(&self.0)).await.map_err(TlsError::Handshake)
+            hello
+                .into_stream(Arc::clone(&self.0))
+                .await
+                .map_err(TlsError::Handshake)
         };
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| TlsError::TimedOut)?
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
+            .await
+            .map_err(|_| TlsError::TimedOut)?
     }
 
     #[cfg(test)]

@@ -17,9 +17,22 @@ fn registries(config: &Config) -> Vec<(HostPort, &Registry)> {
     let mut named = Vec::new();
     for (host, registry) in &config.registries {
         let names = names_of(&host.host);
-        named.extend(names.map(|name| (HostPort { host: name.to_owned(), port: host.port }, registry)));
+        named.extend(names.map(|name| {
+            (
+                HostPort {
+                    host: name.to_owned(),
+                    port: host.port,
+                },
+                registry,
+            )
+        }));
     }
-    named.sort_by_key(|(name, registry)| !config.registries.get(name).is_some_and(|own| std::ptr::eq(own, *registry)));
+    named.sort_by_key(|(name, registry)| {
+        !config
+            .registries
+            .get(name)
+            .is_some_and(|own| std::ptr::eq(own, *registry))
+    });
     named
 }
 
@@ -41,18 +54,53 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
         .chain(&config.endpoints.pypi)
         .filter_map(|url| url.authority()?.as_str().parse().ok());
     local_hosts.extend(named);
-    local_hosts.extend(config.rules.iter().filter_map(|rule| rule.redirect.clone()).map(HostPattern::from));
-    let own = [config.proxy.listen, config.admin.listen, config.peer.listen, config.gossip.listen];
-    let mirrors = config.registry_mirror.listeners.iter().map(|mirror| mirror.listen);
-    let listeners = own.into_iter().chain(mirrors).chain(config.endpoints.listen).collect();
-    UpstreamSettings { policies, listeners, local_hosts }
+    local_hosts.extend(
+        config
+            .rules
+            .iter()
+            .filter_map(|rule| rule.redirect.clone())
+            .map(HostPattern::from),
+    );
+    let own = [
+        config.proxy.listen,
+        config.admin.listen,
+        config.peer.listen,
+        config.gossip.listen,
+    ];
+    let mirrors = config
+        .registry_mirror
+        .listeners
+        .iter()
+        .map(|mirror| mirror.listen);
+    let listeners = own
+        .into_iter()
+        .chain(mirrors)
+        .chain(config.endpoints.listen)
+        .collect();
+    UpstreamSettings {
+        policies,
+        listeners,
+        local_hosts,
+    }
 }
 
 /// Every registry that the configuration mirrors by its URL.
 fn mirrored(config: &Config) -> impl Iterator<Item = &http::Uri> {
-    let listeners = config.registry_mirror.listeners.iter().map(|mirror| &mirror.remote);
-    let via = config.registries.values().filter_map(|registry| registry.via.as_ref());
-    config.registry_mirror.remote.iter().chain(listeners).chain(via)
+    let listeners = config
+        .registry_mirror
+        .listeners
+        .iter()
+        .map(|mirror| &mirror.remote);
+    let via = config
+        .registries
+        .values()
+        .filter_map(|registry| registry.via.as_ref());
+    config
+        .registry_mirror
+        .remote
+        .iter()
+        .chain(listeners)
+        .chain(via)
 }
 
 fn names(config: &Config) -> Names {
@@ -73,11 +121,19 @@ pub fn tag_ttls(config: &Config) -> anyhow::Result<TagTtls> {
     let pattern = |(host, registry, ttl): (HostPort, &Registry, _)| {
         // Tags are known by the address that they are asked of.
         let via = registry.via.as_ref().and_then(http::Uri::authority);
-        let host = via.map_or(Ok(host), |via| via.as_str().parse().map_err(anyhow::Error::msg))?;
+        let host = via.map_or(Ok(host), |via| {
+            via.as_str().parse().map_err(anyhow::Error::msg)
+        })?;
         Ok((host.into(), ttl))
     };
-    let registries = named.into_iter().map(pattern).collect::<anyhow::Result<_>>()?;
-    Ok(TagTtls { default: config.tag_ttl, registries })
+    let registries = named
+        .into_iter()
+        .map(pattern)
+        .collect::<anyhow::Result<_>>()?;
+    Ok(TagTtls {
+        default: config.tag_ttl,
+        registries,
+    })
 }
 
 /// The proxy's settings.
@@ -85,16 +141,26 @@ pub fn tag_ttls(config: &Config) -> anyhow::Result<TagTtls> {
 /// # Errors
 /// If a mirrored registry's URL has no host that can be asked.
 pub fn proxy(config: &Config) -> anyhow::Result<Settings> {
-    let pair = |identity: &Identity| Pair { chain: identity.chain.clone(), key: identity.key.expose().clone_key() };
+    let pair = |identity: &Identity| Pair {
+        chain: identity.chain.clone(),
+        key: identity.key.expose().clone_key(),
+    };
     let hosts = config.hijack.hosts.clone();
     let hijack = config.hijack.identity.as_deref();
-    let hijack = hijack.map(|identity| HijackSettings { pair: pair(identity), hosts });
+    let hijack = hijack.map(|identity| HijackSettings {
+        pair: pair(identity),
+        hosts,
+    });
     let listeners = config.registry_mirror.listeners.iter();
     let listeners = listeners.map(|listener| listener.remote.to_string().parse::<Remote>());
     Ok(Settings {
         tls: config.proxy.tls.as_deref().map(pair),
         mirror: MirrorSettings {
-            remote: config.registry_mirror.remote.as_ref().map(ToString::to_string),
+            remote: config
+                .registry_mirror
+                .remote
+                .as_ref()
+                .map(ToString::to_string),
             chosen: config.is_given("registry_mirror.remote"),
             direct: config.registry_mirror.direct,
             names: names(config),
@@ -138,15 +204,26 @@ mod tests {
     #[test]
     fn the_default_mirror_is_for_docker_until_it_is_given() {
         let given = "registry_mirror: {remote: 'https://index.docker.io'}";
-        for (text, chosen) in [("", false), (defaults::yaml().as_str(), false), (given, true)] {
+        for (text, chosen) in [
+            ("", false),
+            (defaults::yaml().as_str(), false),
+            (given, true),
+        ] {
             let mirror = proxy(&parse(text).unwrap()).unwrap().mirror;
-            assert_eq!((mirror.chosen, mirror.remote.as_deref()), (chosen, Some("https://index.docker.io/")), "{text}");
+            assert_eq!(
+                (mirror.chosen, mirror.remote.as_deref()),
+                (chosen, Some("https://index.docker.io/")),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn tags_of_a_registry_that_is_asked_through_another_keep_their_lifetime() {
-        let config = parse("registries: {docker.io: {via: 'https://cache.example.org:5000', tag_ttl: 1h}}\n").unwrap();
+        let config = parse(
+            "registries: {docker.io: {via: 'https://cache.example.org:5000', tag_ttl: 1h}}\n",
+        )
+        .unwrap();
         let ttls = tag_ttls(&config).unwrap();
         let asked = Endpoint::parse("cache.example.org:5000", None).unwrap();
         assert!(asked.is_meant_by(&ttls.registries[0].0));
@@ -166,11 +243,27 @@ mod tests {
             let policies = upstream(&config).policies;
             for name in HUB {
                 let asked = Endpoint::parse(name, Some(443)).unwrap();
-                let ttl = ttls.registries.iter().find(|(host, _)| asked.is_meant_by(host));
+                let ttl = ttls
+                    .registries
+                    .iter()
+                    .find(|(host, _)| asked.is_meant_by(host));
                 assert_eq!(ttl.unwrap().1, Duration::from_secs(3600), "{said} {name}");
-                assert!(front.registries.iter().any(|host| asked.is_opened_by(host)), "{said} {name}");
-                assert!(front.mirror.via.iter().any(|(host, _)| asked.is_meant_by(host)), "{said} {name}");
-                assert!(policies[&name.parse().unwrap()].insecure_http, "{said} {name}");
+                assert!(
+                    front.registries.iter().any(|host| asked.is_opened_by(host)),
+                    "{said} {name}"
+                );
+                assert!(
+                    front
+                        .mirror
+                        .via
+                        .iter()
+                        .any(|(host, _)| asked.is_meant_by(host)),
+                    "{said} {name}"
+                );
+                assert!(
+                    policies[&name.parse().unwrap()].insecure_http,
+                    "{said} {name}"
+                );
             }
         }
     }
@@ -180,9 +273,23 @@ mod tests {
         let text = "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, {listen: \
                     '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: '127.0.0.1:65004', remote: 'https://docker.io'}]}";
         let named = proxy(&parse(text).unwrap()).unwrap().registries;
-        let opens = |address| named.iter().any(|host| Endpoint::parse(address, None).unwrap().is_opened_by(host));
-        assert!(["quay.io:443", "10.0.0.1:5000", "registry-1.docker.io:443"].into_iter().all(opens), "{named:?}");
-        assert!(!["quay.io:80", "10.0.0.1:443", "ghcr.io:443"].into_iter().any(opens), "{named:?}");
+        let opens = |address| {
+            named
+                .iter()
+                .any(|host| Endpoint::parse(address, None).unwrap().is_opened_by(host))
+        };
+        assert!(
+            ["quay.io:443", "10.0.0.1:5000", "registry-1.docker.io:443"]
+                .into_iter()
+                .all(opens),
+            "{named:?}"
+        );
+        assert!(
+            !["quay.io:80", "10.0.0.1:443", "ghcr.io:443"]
+                .into_iter()
+                .any(opens),
+            "{named:?}"
+        );
     }
 
     /// The rules that a file of Dragonfly v1 comes to.
@@ -205,7 +312,11 @@ mod tests {
     "#;
         let rules = rules_of(text);
         let blob = format!("blobs/sha256:{}", "ab".repeat(32));
-        let swarm = Decision { files: true, use_https: true, ..Decision::SWARM };
+        let swarm = Decision {
+            files: true,
+            use_https: true,
+            ..Decision::SWARM
+        };
         for (image, expected) in [
             ("wikimedia/mediawiki", swarm),
             ("restricted/mediawiki-multiversion", swarm),
@@ -214,19 +325,47 @@ mod tests {
             ("python3-build-bullseye", Decision::DIRECT),
             ("mediawiki", Decision::DIRECT),
         ] {
-            let url = |rest: &str| format!("https://docker-registry.discovery.wmnet/v2/{image}/{rest}");
+            let url =
+                |rest: &str| format!("https://docker-registry.discovery.wmnet/v2/{image}/{rest}");
             assert_eq!(rules.decide(&Method::GET, &url(&blob)), expected, "{image}");
-            assert_eq!(rules.decide(&Method::HEAD, &url(&blob)), Decision::DIRECT, "{image}");
-            assert_eq!(rules.decide(&Method::GET, &url("manifests/latest")), Decision::DIRECT, "{image}");
-            assert_eq!(rules.decide(&Method::GET, &url("blobs/uploads/")), Decision::DIRECT, "{image}");
+            assert_eq!(
+                rules.decide(&Method::HEAD, &url(&blob)),
+                Decision::DIRECT,
+                "{image}"
+            );
+            assert_eq!(
+                rules.decide(&Method::GET, &url("manifests/latest")),
+                Decision::DIRECT,
+                "{image}"
+            );
+            assert_eq!(
+                rules.decide(&Method::GET, &url("blobs/uploads/")),
+                Decision::DIRECT,
+                "{image}"
+            );
         }
     }
 
     #[test]
     fn without_proxies_nothing_goes_through_the_swarm_as_in_v1() {
-        for text in ["port: 65001", "proxies:\n", "proxies: []", "registry_mirror: {remote: 'http://10.0.0.1:5000'}"] {
-            let (rules, said) = (rules_of(text), Decision { direct: true, ..Decision::DIRECT });
-            assert_eq!(rules.decide(&Method::GET, "https://r/v2/a/blobs/sha256:ab"), said, "{text}");
+        for text in [
+            "port: 65001",
+            "proxies:\n",
+            "proxies: []",
+            "registry_mirror: {remote: 'http://10.0.0.1:5000'}",
+        ] {
+            let (rules, said) = (
+                rules_of(text),
+                Decision {
+                    direct: true,
+                    ..Decision::DIRECT
+                },
+            );
+            assert_eq!(
+                rules.decide(&Method::GET, "https://r/v2/a/blobs/sha256:ab"),
+                said,
+                "{text}"
+            );
         }
     }
 }

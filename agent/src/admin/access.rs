@@ -69,12 +69,26 @@ impl Refusal {
 
 impl Access {
     /// Whether a client may have what is at a path.
-    pub(super) fn check(&self, path: &str, headers: &HeaderMap, client: Client) -> Result<(), Refusal> {
-        if OPEN.contains(&path) { Ok(()) } else { self.check_closed(path, headers, client) }
+    pub(super) fn check(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        client: Client,
+    ) -> Result<(), Refusal> {
+        if OPEN.contains(&path) {
+            Ok(())
+        } else {
+            self.check_closed(path, headers, client)
+        }
     }
 
     /// The same for what is told beyond a word.
-    pub(super) fn check_closed(&self, path: &str, headers: &HeaderMap, client: Client) -> Result<(), Refusal> {
+    pub(super) fn check_closed(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        client: Client,
+    ) -> Result<(), Refusal> {
         let local = is_loopback(client.address.ip());
         let here = local || client.address.ip().to_canonical() == client.came_to.to_canonical();
         let renamed = here && !self.names.are_in(headers);
@@ -82,7 +96,11 @@ impl Access {
             return Ok(());
         }
         if let Some(token) = &self.token {
-            return if shows(headers, token) { Ok(()) } else { Err(Refusal::Token) };
+            return if shows(headers, token) {
+                Ok(())
+            } else {
+                Err(Refusal::Token)
+            };
         }
         match here {
             true if renamed => Err(Refusal::Renamed),
@@ -93,7 +111,9 @@ impl Access {
 }
 
 fn shows(headers: &HeaderMap, token: &str) -> bool {
-    let shown = headers.get(AUTHORIZATION).and_then(|value| shown(value.to_str().ok()?));
+    let shown = headers
+        .get(AUTHORIZATION)
+        .and_then(|value| shown(value.to_str().ok()?));
     shown.is_some_and(|shown| verify_slices_are_equal(shown.as_bytes(), token.as_bytes()).is_ok())
 }
 
@@ -104,7 +124,9 @@ fn shown(authorization: &str) -> Option<String> {
         return Some(value.trim().to_owned());
     }
     let pair = String::from_utf8(STANDARD.decode(value.trim()).ok()?).ok()?;
-    pair.split_once(':').filter(|_| scheme.eq_ignore_ascii_case("basic")).map(|(_, password)| password.to_owned())
+    pair.split_once(':')
+        .filter(|_| scheme.eq_ignore_ascii_case("basic"))
+        .map(|(_, password)| password.to_owned())
 }
 
 #[cfg(test)]
@@ -117,25 +139,55 @@ mod tests {
     const TOKEN: &str = "0123456789abcdef";
 
     /// What a client gets of a path, by the rule without a token and with one.
-    fn ask(public_metrics: bool, path: &str, (client, host): (&str, &str), authorization: &str) -> [u16; 2] {
+    fn ask(
+        public_metrics: bool,
+        path: &str,
+        (client, host): (&str, &str),
+        authorization: &str,
+    ) -> [u16; 2] {
         let mut headers = HeaderMap::from_iter([(HOST, host.parse().unwrap())]);
         if !authorization.is_empty() {
             headers.insert(AUTHORIZATION, authorization.parse().unwrap());
         }
-        let client =
-            Client { address: SocketAddr::new(client.parse().unwrap(), 9), came_to: "10.0.0.1".parse().unwrap() };
+        let client = Client {
+            address: SocketAddr::new(client.parse().unwrap(), 9),
+            came_to: "10.0.0.1".parse().unwrap(),
+        };
         [None, Some(TOKEN.into())].map(|token| {
-            let access = Access { token, public_metrics, names: Names::new("node-7", &[]) };
-            access.check(path, &headers, client).map_or_else(|refusal| refusal.status().as_u16(), |()| 200)
+            let access = Access {
+                token,
+                public_metrics,
+                names: Names::new("node-7", &[]),
+            };
+            access
+                .check(path, &headers, client)
+                .map_or_else(|refusal| refusal.status().as_u16(), |()| 200)
         })
     }
 
     #[test]
     fn one_rule_holds_for_all_of_the_port() {
-        let (here, same) = (("127.0.0.1", "127.0.0.1:15003"), ("10.0.0.1", "node-7:15003"));
-        let (there, named) = (("10.0.0.9", "10.0.0.1:15003"), ("10.0.0.9", "darter.kube-system.svc:15003"));
-        let (page, page_there) = (("127.0.0.1", "rebound.example:15003"), ("10.0.0.1", "rebound.example:15003"));
-        for path in ["/", "/api/v1/tasks", "/api/v1/events", "/env", "/preheats", "/preheats/1", "/nothing"] {
+        let (here, same) = (
+            ("127.0.0.1", "127.0.0.1:15003"),
+            ("10.0.0.1", "node-7:15003"),
+        );
+        let (there, named) = (
+            ("10.0.0.9", "10.0.0.1:15003"),
+            ("10.0.0.9", "darter.kube-system.svc:15003"),
+        );
+        let (page, page_there) = (
+            ("127.0.0.1", "rebound.example:15003"),
+            ("10.0.0.1", "rebound.example:15003"),
+        );
+        for path in [
+            "/",
+            "/api/v1/tasks",
+            "/api/v1/events",
+            "/env",
+            "/preheats",
+            "/preheats/1",
+            "/nothing",
+        ] {
             for (client, expected) in [
                 (here, [200, 401]),
                 (("::1", "localhost:15003"), [200, 401]),
@@ -149,18 +201,34 @@ mod tests {
                 assert_eq!(ask(true, path, client, ""), expected, "{path} {client:?}");
             }
         }
-        for (client, expected) in [(here, [200; 2]), (there, [200; 2]), (named, [200; 2]), (page, [403, 401])] {
+        for (client, expected) in [
+            (here, [200; 2]),
+            (there, [200; 2]),
+            (named, [200; 2]),
+            (page, [403, 401]),
+        ] {
             assert_eq!(ask(true, "/metrics", client, ""), expected, "{client:?}");
         }
-        assert_eq!((ask(false, "/metrics", here, ""), ask(false, "/metrics", there, "")), ([200, 401], [403, 401]));
+        assert_eq!(
+            (
+                ask(false, "/metrics", here, ""),
+                ask(false, "/metrics", there, "")
+            ),
+            ([200, 401], [403, 401])
+        );
         for path in OPEN {
-            assert_eq!((ask(true, path, page, ""), ask(false, path, named, "")), ([200; 2], [200; 2]), "{path}");
+            assert_eq!(
+                (ask(true, path, page, ""), ask(false, path, named, "")),
+                ([200; 2], [200; 2]),
+                "{path}"
+            );
         }
     }
 
     #[test]
     fn the_token_is_shown_in_two_ways() {
-        let password = |password: &str| format!("Basic {}", STANDARD.encode(format!("harbor:{password}")));
+        let password =
+            |password: &str| format!("Basic {}", STANDARD.encode(format!("harbor:{password}")));
         for (authorization, status) in [
             (format!("Bearer {TOKEN}"), 200),
             (password(TOKEN), 200),
@@ -168,8 +236,11 @@ mod tests {
             ("Bearer 0123456789abcde".to_owned(), 401),
             ("Digest x".to_owned(), 401),
         ] {
-            for client in [("10.0.0.9", "darter.example"), ("127.0.0.1", "127.0.0.1"), ("127.0.0.1", "darter.example")]
-            {
+            for client in [
+                ("10.0.0.9", "darter.example"),
+                ("127.0.0.1", "127.0.0.1"),
+                ("127.0.0.1", "darter.example"),
+            ] {
                 let got = ask(true, "/preheats", client, &authorization);
                 assert_eq!(got[1], status, "{client:?} {authorization}");
             }

@@ -78,12 +78,21 @@ impl Health {
                 port: roster.me.peer.port(),
                 closed: {
                     let closed = admin.metrics.closed_ports.all();
-                    roster.members.values().map(|member| member.peer).filter(|peer| closed.contains(peer)).collect()
+                    roster
+                        .members
+                        .values()
+                        .map(|member| member.peer)
+                        .filter(|peer| closed.contains(peer))
+                        .collect()
                 },
             }
         });
         let misses = &admin.metrics.misses;
-        let is_late = |missed: &Missed| SystemTime::now().duration_since(missed.last).is_ok_and(|ago| ago > LATELY);
+        let is_late = |missed: &Missed| {
+            SystemTime::now()
+                .duration_since(missed.last)
+                .is_ok_and(|ago| ago > LATELY)
+        };
         Self {
             ready: admin.readiness.is_set(),
             proxy: admin.proxy,
@@ -94,7 +103,11 @@ impl Health {
             images: admin.images.problem(),
             asked: misses.is_asked(),
             evaded: misses.is_evaded(),
-            missed: misses.all().into_iter().filter(|missed| missed.is_amiss() && !is_late(missed)).collect(),
+            missed: misses
+                .all()
+                .into_iter()
+                .filter(|missed| missed.is_amiss() && !is_late(missed))
+                .collect(),
         }
     }
 }
@@ -131,7 +144,11 @@ impl Health {
         lines.extend(self.images.clone().map(|problem| ("images", Err(problem))));
         let line = |(name, said): (_, Said)| {
             let well = said.is_ok();
-            Line { name, well, says: plain(&said.unwrap_or_else(|amiss| amiss)).into_owned() }
+            Line {
+                name,
+                well,
+                says: plain(&said.unwrap_or_else(|amiss| amiss)).into_owned(),
+            }
         };
         lines.into_iter().map(line).collect()
     }
@@ -146,7 +163,15 @@ impl fmt::Display for Health {
                 writeln!(f, "[-]{name} {says}")?;
             }
         }
-        writeln!(f, "readyz check {}", if self.ready { "passed" } else { "failed: starting" })
+        writeln!(
+            f,
+            "readyz check {}",
+            if self.ready {
+                "passed"
+            } else {
+                "failed: starting"
+            }
+        )
     }
 }
 
@@ -158,7 +183,11 @@ impl Peers {
         match &self.alone {
             Some(alone) => Err(alone.to_string()),
             None if self.silent.is_empty() => Ok(format!("{} beside this one", self.members)),
-            None => Ok(format!("{} beside this one; no answer from {}", self.members, named(&self.silent))),
+            None => Ok(format!(
+                "{} beside this one; no answer from {}",
+                self.members,
+                named(&self.silent)
+            )),
         }
     }
 
@@ -187,12 +216,25 @@ impl Peers {
 
 impl Health {
     fn cache(&self) -> Said {
-        let store::Health { fault, held_bytes, max_bytes, free_bytes, .. } = &self.cache;
+        let store::Health {
+            fault,
+            held_bytes,
+            max_bytes,
+            free_bytes,
+            ..
+        } = &self.cache;
         if let Some(fault) = fault {
             return Err(fault.clone());
         }
-        let free = free_bytes.map_or_else(|| "an unknown amount".to_owned(), |free| Size(free).to_string());
-        Ok(format!("{} of {}, {free} free on the disk", Size(*held_bytes), Size(*max_bytes)))
+        let free = free_bytes.map_or_else(
+            || "an unknown amount".to_owned(),
+            |free| Size(free).to_string(),
+        );
+        Ok(format!(
+            "{} of {}, {free} free on the disk",
+            Size(*held_bytes),
+            Size(*max_bytes)
+        ))
     }
 
     fn clients(&self) -> Said {
@@ -205,7 +247,9 @@ impl Health {
         Ok(if self.asked {
             "this agent is asked".to_owned()
         } else {
-            format!("nobody has asked this agent yet; {TRY} finds out whether the container runtime does")
+            format!(
+                "nobody has asked this agent yet; {TRY} finds out whether the container runtime does"
+            )
         })
     }
 
@@ -215,7 +259,11 @@ impl Health {
         }
         let line = |missed: &Missed| {
             let what = missed.names.back().unwrap_or(&missed.asked.host);
-            let became = if missed.miss.is_passed() { "came past the swarm" } else { "failed" };
+            let became = if missed.miss.is_passed() {
+                "came past the swarm"
+            } else {
+                "failed"
+            };
             format!("{what} {became}: {}", missed.says)
         };
         let mut lines: Vec<_> = self.missed.iter().take(HOSTS_MAX).map(line).collect();
@@ -226,13 +274,26 @@ impl Health {
     }
 
     fn tunnels(&self) -> Said {
-        let mut past: Vec<_> = self.tunnels.iter().filter(|(_, bytes)| **bytes >= LAYERS_BYTES).collect();
+        let mut past: Vec<_> = self
+            .tunnels
+            .iter()
+            .filter(|(_, bytes)| **bytes >= LAYERS_BYTES)
+            .collect();
         if past.is_empty() {
-            return Ok(format!("{} hosts, with little from each", self.tunnels.len()));
+            return Ok(format!(
+                "{} hosts, with little from each",
+                self.tunnels.len()
+            ));
         }
         past.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
-        let past: Vec<_> = past.into_iter().map(|(host, bytes)| format!("{host} ({})", Size(*bytes))).collect();
-        Err(format!("unread, past the swarm: {}. Registries among them belong into hijack.hosts", named(&past)))
+        let past: Vec<_> = past
+            .into_iter()
+            .map(|(host, bytes)| format!("{host} ({})", Size(*bytes)))
+            .collect();
+        Err(format!(
+            "unread, past the swarm: {}. Registries among them belong into hijack.hosts",
+            named(&past)
+        ))
     }
 }
 
@@ -244,8 +305,14 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     fn well() -> Health {
-        let peers =
-            Peers { members: 3, alone: None, silent: Vec::new(), isolated: false, port: 15001, closed: Vec::new() };
+        let peers = Peers {
+            members: 3,
+            alone: None,
+            silent: Vec::new(),
+            isolated: false,
+            port: 15001,
+            closed: Vec::new(),
+        };
         Health {
             ready: true,
             images: None,
@@ -267,7 +334,12 @@ mod tests {
 
     /// The lines that tell of something amiss.
     fn amiss(health: &Health) -> Vec<String> {
-        health.to_string().lines().filter(|line| line.starts_with("[-]")).map(str::to_owned).collect()
+        health
+            .to_string()
+            .lines()
+            .filter(|line| line.starts_with("[-]"))
+            .map(str::to_owned)
+            .collect()
     }
 
     #[test]
@@ -287,36 +359,98 @@ mod tests {
 
     #[test]
     fn what_is_amiss_is_told_with_what_helps() {
-        let cut_off = Health { peers: well().peers.map(|peers| Peers { isolated: true, ..peers }), ..well() };
-        let full = store::Health { fault: Some("free some space".to_owned()), ..well().cache };
+        let cut_off = Health {
+            peers: well().peers.map(|peers| Peers {
+                isolated: true,
+                ..peers
+            }),
+            ..well()
+        };
+        let full = store::Health {
+            fault: Some("free some space".to_owned()),
+            ..well().cache
+        };
         let closed = vec![SocketAddr::from(([10, 0, 0, 2], 15001))];
-        let slow = Health { peers: well().peers.map(|peers| Peers { closed, ..peers }), ..well() };
+        let slow = Health {
+            peers: well().peers.map(|peers| Peers { closed, ..peers }),
+            ..well()
+        };
         let misses = Misses::default();
         let name = "registry.example.org/app:1.2".to_owned();
-        misses.note(&Asked { host: "registry.example.org".to_owned(), name, is_image: true }, Miss::Unruled, "");
-        let past = [("registry.example.org", 68 << 20), ("quay.example.org", GIB), ("auth.example.org", 9)];
+        misses.note(
+            &Asked {
+                host: "registry.example.org".to_owned(),
+                name,
+                is_image: true,
+            },
+            Miss::Unruled,
+            "",
+        );
+        let past = [
+            ("registry.example.org", 68 << 20),
+            ("quay.example.org", GIB),
+            ("auth.example.org", 9),
+        ];
         let past = past.map(|(host, bytes)| (host.to_owned(), bytes)).into();
         for (health, helps) in [
             (cut_off, "15001/tcp and 15001/udp"),
-            (Health { peers: None, ..well() }, "darter secret"),
-            (slow, "10.0.0.2:15001 come over QUIC"),
-            (Health { evaded: true, ..well() }, "darter node configure --pull IMAGE"),
             (
-                Health { missed: misses.all(), ..well() },
+                Health {
+                    peers: None,
+                    ..well()
+                },
+                "darter secret",
+            ),
+            (slow, "10.0.0.2:15001 come over QUIC"),
+            (
+                Health {
+                    evaded: true,
+                    ..well()
+                },
+                "darter node configure --pull IMAGE",
+            ),
+            (
+                Health {
+                    missed: misses.all(),
+                    ..well()
+                },
                 "registry.example.org/app:1.2 came past the swarm: none of the `rules`",
             ),
-            (Health { cache: full, ..well() }, "free some space"),
-            (Health { tunnels: past, ..well() }, "quay.example.org (1.0 GiB), registry.example.org (68.0 MiB). "),
+            (
+                Health {
+                    cache: full,
+                    ..well()
+                },
+                "free some space",
+            ),
+            (
+                Health {
+                    tunnels: past,
+                    ..well()
+                },
+                "quay.example.org (1.0 GiB), registry.example.org (68.0 MiB). ",
+            ),
         ] {
             let amiss = amiss(&health);
-            assert!(amiss.len() == 1 && amiss[0].contains(helps), "{helps}: {amiss:?}");
+            assert!(
+                amiss.len() == 1 && amiss[0].contains(helps),
+                "{helps}: {amiss:?}"
+            );
         }
     }
 
     #[test]
     fn lines_stay_short_in_large_clusters() {
-        let silent = (1..=200).map(|last| SocketAddr::from(([10, 0, 0, last], 8002))).collect();
-        let health = Health { peers: well().peers.map(|peers| Peers { silent, ..peers }), ..well() };
-        assert!(health.to_string().contains("10.0.0.8:8002 and 192 more\n"), "{health}");
+        let silent = (1..=200)
+            .map(|last| SocketAddr::from(([10, 0, 0, last], 8002)))
+            .collect();
+        let health = Health {
+            peers: well().peers.map(|peers| Peers { silent, ..peers }),
+            ..well()
+        };
+        assert!(
+            health.to_string().contains("10.0.0.8:8002 and 192 more\n"),
+            "{health}"
+        );
     }
 }

@@ -55,7 +55,10 @@ impl From<Args> for preheat::Request {
             identifier: said(args.tag),
             headers: args.headers.unwrap_or_default(),
             platform: said(args.platform),
-            nodes: args.scope.filter(|scope| scope == "all_peers").map(|_| "all".to_owned()),
+            nodes: args
+                .scope
+                .filter(|scope| scope == "all_peers")
+                .map(|_| "all".to_owned()),
         }
     }
 }
@@ -71,31 +74,45 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
     if path == HEALTH {
         return reply(StatusCode::OK, &json!("OK"));
     }
-    let id = path.strip_prefix("/oapi/v1/jobs/").filter(|id| !id.is_empty());
+    let id = path
+        .strip_prefix("/oapi/v1/jobs/")
+        .filter(|id| !id.is_empty());
     match (request.method().clone(), id) {
         (Method::POST, None) => match read::<Job>(request).await {
             Ok(job) => start(job, preheats),
             Err(refused) => refused,
         },
         (Method::GET, Some(id)) => {
-            let name = id.parse().ok().and_then(|number: u64| preheats.find(&format!("{number:0DIGITS$x}")));
+            let name = id
+                .parse()
+                .ok()
+                .and_then(|number: u64| preheats.find(&format!("{number:0DIGITS$x}")));
             match name.and_then(|name| preheats.look(&name)) {
                 Some(shown) => reply(StatusCode::OK, &told(&shown)),
                 None => failed(StatusCode::NOT_FOUND, "there is no such job"),
             }
         }
-        _ => failed(StatusCode::METHOD_NOT_ALLOWED, "POST /oapi/v1/jobs, GET /oapi/v1/jobs/ID"),
+        _ => failed(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "POST /oapi/v1/jobs, GET /oapi/v1/jobs/ID",
+        ),
     }
 }
 
 fn start(job: Job, preheats: &Arc<Preheats>) -> Answer {
     if job.kind != "preheat" {
-        return failed(StatusCode::UNPROCESSABLE_ENTITY, "the only type of job is preheat");
+        return failed(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "the only type of job is preheat",
+        );
     }
     match preheats.start(job.args.into()) {
         Ok(Outcome::Started(name) | Outcome::Done(name)) => match preheats.look(&name) {
             Some(shown) => reply(StatusCode::OK, &told(&shown)),
-            None => failed(StatusCode::NOT_FOUND, "the job was forgotten at once: ask again"),
+            None => failed(
+                StatusCode::NOT_FOUND,
+                "the job was forgotten at once: ask again",
+            ),
         },
         Err(refusal) => failed(refusal.status(), &refusal.to_string()),
     }
@@ -103,7 +120,11 @@ fn start(job: Job, preheats: &Arc<Preheats>) -> Answer {
 
 fn told(shown: &Shown) -> Value {
     let ((state, error), [created, updated]) = (shown.state(), shown.times());
-    let states = if error.is_empty() { json!([]) } else { json!([{"state": state, "error": error, "results": []}]) };
+    let states = if error.is_empty() {
+        json!([])
+    } else {
+        json!([{"state": state, "error": error, "results": []}])
+    };
     json!({
         "id": u64::from_str_radix(&shown.id()[..DIGITS], 16).unwrap_or_default(),
         "created_at": created,

@@ -57,9 +57,18 @@ pub(super) fn shown(
 ) -> Vec<Shown> {
     let mut others: Vec<&Member> = roster.members.values().collect();
     others.sort_by_key(|member| member.gossip);
-    let others = others.into_iter().map(|member| known(State::Alive, member, name(&member.id)));
-    let silent = silent(roster, seeds).map(|gossip| Shown { state: State::Silent, gossip, known: None });
-    std::iter::once(known(State::Me, &roster.me, name(&roster.me.id))).chain(others).chain(silent).collect()
+    let others = others
+        .into_iter()
+        .map(|member| known(State::Alive, member, name(&member.id)));
+    let silent = silent(roster, seeds).map(|gossip| Shown {
+        state: State::Silent,
+        gossip,
+        known: None,
+    });
+    std::iter::once(known(State::Me, &roster.me, name(&roster.me.id)))
+        .chain(others)
+        .chain(silent)
+        .collect()
 }
 
 /// The addresses that discovery names and at which no member is known.
@@ -67,16 +76,42 @@ pub(super) fn silent<'a>(
     roster: &Roster,
     seeds: &'a BTreeSet<SocketAddr>,
 ) -> impl Iterator<Item = SocketAddr> + use<'a> {
-    let members: BTreeSet<SocketAddr> =
-        roster.members.values().chain([&roster.me]).map(|member| member.gossip).collect();
-    seeds.iter().copied().filter(move |seed| !members.contains(seed))
+    let members: BTreeSet<SocketAddr> = roster
+        .members
+        .values()
+        .chain([&roster.me])
+        .map(|member| member.gossip)
+        .collect();
+    seeds
+        .iter()
+        .copied()
+        .filter(move |seed| !members.contains(seed))
 }
 
 fn known(state: State, member: &Member, said: Option<Introduction>) -> Shown {
-    let Member { id, gossip, peer, epoch, role, zone } = *member;
+    let Member {
+        id,
+        gossip,
+        peer,
+        epoch,
+        role,
+        zone,
+    } = *member;
     let (name, zone_name) = said.map(|said| (said.name, said.zone)).unzip();
     let zone_name = zone_name.filter(|zone| !zone.is_empty());
-    Shown { state, gossip, known: Some(Known { name, peer, node: id.to_string(), role, zone, zone_name, epoch }) }
+    Shown {
+        state,
+        gossip,
+        known: Some(Known {
+            name,
+            peer,
+            node: id.to_string(),
+            role,
+            zone,
+            zone_name,
+            epoch,
+        }),
+    }
 }
 
 #[cfg(test)]
@@ -88,16 +123,29 @@ mod tests {
     fn member(last: u8) -> Member {
         let at = |port| SocketAddr::from(([10, 0, 0, last], port));
         let id = NodeId::from_bytes([last; 16]);
-        Member { id, gossip: at(8002), peer: at(15001), epoch: 5, role: Role::Seed, zone: 0 }
+        Member {
+            id,
+            gossip: at(8002),
+            peer: at(15001),
+            epoch: 5,
+            role: Role::Seed,
+            zone: 0,
+        }
     }
 
     #[test]
     fn who_is_missing_is_shown_as_well() {
         let members = [3, 2].map(|last| (member(last).id, member(last))).into();
-        let roster = Roster { me: member(1), members };
+        let roster = Roster {
+            me: member(1),
+            members,
+        };
         let seeds = [1, 2, 9].map(|last| member(last).gossip).into();
         let name = |node: &NodeId| {
-            (*node == member(2).id).then(|| Introduction { name: "two".to_owned(), zone: "room-1".to_owned() })
+            (*node == member(2).id).then(|| Introduction {
+                name: "two".to_owned(),
+                zone: "room-1".to_owned(),
+            })
         };
         let shown = serde_json::to_value(shown(&roster, &seeds, name)).unwrap();
         let of = |last: u8, state: &str| {

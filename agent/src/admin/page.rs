@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use http::header::{
-    ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, StreamBody};
@@ -34,13 +35,21 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const FILES: [(&str, &str, &str); 11] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/page/page.css", STYLE, include_str!("page/page.css")),
-    ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
+    (
+        "/page/icon.svg",
+        "image/svg+xml",
+        include_str!("page/icon.svg"),
+    ),
     ("/page/page.js", SCRIPT, include_str!("page/page.js")),
     ("/page/canvas.js", SCRIPT, include_str!("page/canvas.js")),
     ("/page/chart.js", SCRIPT, include_str!("page/chart.js")),
     ("/page/maps.js", SCRIPT, include_str!("page/maps.js")),
     ("/page/members.js", SCRIPT, include_str!("page/members.js")),
-    ("/page/problems.js", SCRIPT, include_str!("page/problems.js")),
+    (
+        "/page/problems.js",
+        SCRIPT,
+        include_str!("page/problems.js"),
+    ),
     ("/page/pulls.js", SCRIPT, include_str!("page/pulls.js")),
     ("/page/words.js", SCRIPT, include_str!("page/words.js")),
 ];
@@ -60,7 +69,9 @@ pub(super) fn answer(request: &Request<Incoming>, admin: &Arc<Admin>) -> Answer 
         // An agent that was replaced has another page.
         (CACHE_CONTROL, "no-store"),
     ] {
-        answer.headers_mut().insert(name, HeaderValue::from_static(value));
+        answer
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
     }
     answer
 }
@@ -68,7 +79,9 @@ pub(super) fn answer(request: &Request<Incoming>, admin: &Arc<Admin>) -> Answer 
 fn content(request: &Request<Incoming>, admin: &Arc<Admin>) -> Answer {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         let mut answer = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "read-only\n");
-        answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+        answer
+            .headers_mut()
+            .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return answer;
     }
     let path = request.uri().path();
@@ -81,6 +94,8 @@ fn content(request: &Request<Incoming>, admin: &Arc<Admin>) -> Answer {
     };
     let events = StreamBody::new(events.map(|event| Ok(Frame::data(event))));
     let mut answer = Response::new(events.boxed_unsync());
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    answer
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     answer
 }

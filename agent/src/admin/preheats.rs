@@ -44,21 +44,39 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
         },
         (Method::DELETE, Some(id)) if preheats.forget(id) => reply(StatusCode::OK, &json!(true)),
         (Method::DELETE, Some(id)) => unknown(id),
-        _ => failed(StatusCode::METHOD_NOT_ALLOWED, "POST /preheats, GET and DELETE /preheats/ID"),
+        _ => failed(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "POST /preheats, GET and DELETE /preheats/ID",
+        ),
     }
 }
 
 /// What a request says, or the answer to one that says nothing of use.
 pub(super) async fn read<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, Answer> {
     // A web page may send other types to this host without asking its browser's user.
-    let json = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    if json.is_none_or(|value| value.split(';').next().unwrap_or_default().trim() != "application/json") {
-        return Err(failed(StatusCode::UNSUPPORTED_MEDIA_TYPE, "send application/json"));
+    let json = request
+        .headers()
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
+    if json.is_none_or(|value| {
+        value.split(';').next().unwrap_or_default().trim() != "application/json"
+    }) {
+        return Err(failed(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "send application/json",
+        ));
     }
-    let Ok(body) = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect().await else {
-        return Err(failed(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long, or broke off"));
+    let Ok(body) = Limited::new(request.into_body(), REQUEST_BYTES_MAX)
+        .collect()
+        .await
+    else {
+        return Err(failed(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "the request is too long, or broke off",
+        ));
     };
-    serde_json::from_slice(&body.to_bytes()).map_err(|error| failed(StatusCode::BAD_REQUEST, &error.to_string()))
+    serde_json::from_slice(&body.to_bytes())
+        .map_err(|error| failed(StatusCode::BAD_REQUEST, &error.to_string()))
 }
 
 async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> Answer {
@@ -70,7 +88,10 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> Answer {
         Ok(Outcome::Started(id)) => reply(StatusCode::CREATED, &json!({"ID": id})),
         Ok(Outcome::Done(id)) => {
             let message = format!("preheat task already exists, id:{id}");
-            reply(StatusCode::ALREADY_REPORTED, &json!({"ID": id, "code": 208, "message": message}))
+            reply(
+                StatusCode::ALREADY_REPORTED,
+                &json!({"ID": id, "code": 208, "message": message}),
+            )
         }
         Err(refusal) => failed(refusal.status(), &refusal.to_string()),
     }
@@ -81,7 +102,10 @@ fn unknown(id: &str) -> Answer {
 }
 
 pub(super) fn failed(status: StatusCode, message: &str) -> Answer {
-    reply(status, &json!({"code": status.as_u16(), "message": message}))
+    reply(
+        status,
+        &json!({"code": status.as_u16(), "message": message}),
+    )
 }
 
 pub(super) fn reply(status: StatusCode, body: &Value) -> Answer {

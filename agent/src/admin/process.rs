@@ -43,8 +43,12 @@ pub(super) struct Version {
 }
 
 /// The version of this program.
-pub(super) const VERSION: Version =
-    Version { version: env!("CARGO_PKG_VERSION"), arch: std::env::consts::ARCH, os: std::env::consts::OS, commit: () };
+pub(super) const VERSION: Version = Version {
+    version: env!("CARGO_PKG_VERSION"),
+    arch: std::env::consts::ARCH,
+    os: std::env::consts::OS,
+    commit: (),
+};
 
 /// Known only while the program runs.
 fn commit<S: serde::Serializer>((): &(), to: S) -> Result<S::Ok, S::Error> {
@@ -66,7 +70,11 @@ fn shown(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String> {
         .map(|(name, value)| {
             let name = name.to_string_lossy();
             let harmless = name.starts_with(OWN) || HARMLESS.contains(&&*name);
-            let value = if harmless { redacted_url(&value.to_string_lossy()) } else { REDACTED.to_owned() };
+            let value = if harmless {
+                redacted_url(&value.to_string_lossy())
+            } else {
+                REDACTED.to_owned()
+            };
             format!("{name}={value}")
         })
         .collect();
@@ -89,7 +97,9 @@ fn redacted_url(text: &str) -> String {
 
 /// One a line; what has lines of its own does not look like several.
 fn lines(texts: impl Iterator<Item = String>) -> String {
-    texts.map(|text| text.escape_debug().to_string() + "\n").collect()
+    texts
+        .map(|text| text.escape_debug().to_string() + "\n")
+        .collect()
 }
 
 #[cfg(test)]
@@ -106,11 +116,21 @@ mod tests {
             ("PATHS", "s3cret"),
             ("darter_verify", "s3cret"),
             ("DARTER_VERIFY", "before_stream"),
-            ("DARTER_REGISTRY_MIRROR_REMOTE", "https://user:s3cret@registry.example.org/x@y"),
+            (
+                "DARTER_REGISTRY_MIRROR_REMOTE",
+                "https://user:s3cret@registry.example.org/x@y",
+            ),
             ("PATH", "/bin:/sbin"),
             ("TZ", "UTC\nPATH=/forged"),
         ];
-        let text = lines(shown(given.map(|(name, value)| (name.into(), value.into())).into_iter()).into_iter());
+        let text = lines(
+            shown(
+                given
+                    .map(|(name, value)| (name.into(), value.into()))
+                    .into_iter(),
+            )
+            .into_iter(),
+        );
         assert!(!text.contains("s3cret"), "{text}");
         for line in [
             "REGISTRY_PASSWORD=[redacted]",
@@ -129,7 +149,10 @@ mod tests {
     fn users_of_urls_are_not_shown() {
         for (text, shown) in [
             ("--config", "--config"),
-            ("/etc/darter//config@home.yaml", "/etc/darter//[redacted]@home.yaml"),
+            (
+                "/etc/darter//config@home.yaml",
+                "/etc/darter//[redacted]@home.yaml",
+            ),
             ("https://a/b@c", "https://a/b@c"),
             ("https://u:p@q@a:1/b", "https://[redacted]@a:1/b"),
             ("//", "//"),

@@ -133,13 +133,23 @@ impl Admin {
     pub async fn run(self, listener: TcpListener, stopping: CancellationToken) {
         let admin = Arc::new(self);
         let begin = |stream, address| admin.clone().connection(stream, address);
-        clients::serve(&listener, PLACES, &stopping, begin).await.shutdown().await;
+        clients::serve(&listener, PLACES, &stopping, begin)
+            .await
+            .shutdown()
+            .await;
     }
 
     async fn connection(self: Arc<Self>, stream: Watched<TcpStream>, address: SocketAddr) {
-        let Ok(own) = stream.get_ref().local_addr() else { return };
-        let client = Client { address, came_to: own.ip() };
-        let service = service_fn(|request| async { Ok::<_, Infallible>(self.respond(request, client).await) });
+        let Ok(own) = stream.get_ref().local_addr() else {
+            return;
+        };
+        let client = Client {
+            address,
+            came_to: own.ip(),
+        };
+        let service = service_fn(|request| async {
+            Ok::<_, Infallible>(self.respond(request, client).await)
+        });
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEADER_TIMEOUT)
@@ -169,7 +179,10 @@ impl Admin {
         } else if let (&Method::DELETE, Some(image)) = (request.method(), path.strip_prefix(TAGS)) {
             match self.front.forget_tag(image).await {
                 true => json(&serde_json::json!({"forgotten": image})),
-                false => preheats::failed(StatusCode::BAD_REQUEST, "name a tag: registry.example.org/team/app:1.2"),
+                false => preheats::failed(
+                    StatusCode::BAD_REQUEST,
+                    "name a tag: registry.example.org/team/app:1.2",
+                ),
             }
         } else if let (&Method::DELETE, Some(image)) = (request.method(), path.strip_prefix(KEPT)) {
             self.release(image).await
@@ -195,31 +208,59 @@ impl Admin {
 
     /// Quarters held, per task and peer: 0 is a start, 4 is all of it.
     fn holdings(&self) -> BTreeMap<String, BTreeMap<SocketAddr, u8>> {
-        let known = self.gossip.as_ref().map(|gossip| gossip.known()).unwrap_or_default();
-        known.into_iter().map(|(task, holders)| (task.to_string(), holders)).collect()
+        let known = self
+            .gossip
+            .as_ref()
+            .map(|gossip| gossip.known())
+            .unwrap_or_default();
+        known
+            .into_iter()
+            .map(|(task, holders)| (task.to_string(), holders))
+            .collect()
     }
 
     /// What is a state rather than an event is measured when somebody asks.
     fn measure(&self) {
         let gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-        let known = self.gossip.as_ref().map(|gossip| gossip.known()).unwrap_or_default();
+        let known = self
+            .gossip
+            .as_ref()
+            .map(|gossip| gossip.known())
+            .unwrap_or_default();
         self.metrics.known_tasks.set(gauge(known.len() as u64));
-        self.metrics.holders.set(gauge(known.values().map(|holders| holders.len() as u64).sum()));
+        self.metrics.holders.set(gauge(
+            known.values().map(|holders| holders.len() as u64).sum(),
+        ));
         let alone = self.gossip.as_ref().and_then(|gossip| gossip.alone());
-        self.metrics.alone.set(i64::from(alone.is_some_and(|alone| alone.is_amiss())));
-        self.metrics.isolated.set(i64::from(self.tracker.is_isolated()));
+        self.metrics
+            .alone
+            .set(i64::from(alone.is_some_and(|alone| alone.is_amiss())));
+        self.metrics
+            .isolated
+            .set(i64::from(self.tracker.is_isolated()));
         let cache = self.store.health();
-        self.metrics.runtime_blobs.set(gauge(self.store.borrowed() as u64));
-        self.metrics.cache_usable.set(i64::from(cache.fault.is_none()));
+        self.metrics
+            .runtime_blobs
+            .set(gauge(self.store.borrowed() as u64));
+        self.metrics
+            .cache_usable
+            .set(i64::from(cache.fault.is_none()));
         self.metrics.cache_bytes.set(gauge(cache.held_bytes));
         self.metrics.cache_limit_bytes.set(gauge(cache.max_bytes));
-        self.metrics.cache_free_bytes.set(gauge(cache.free_bytes.unwrap_or(0)));
+        self.metrics
+            .cache_free_bytes
+            .set(gauge(cache.free_bytes.unwrap_or(0)));
     }
 
     pub(super) fn members(&self) -> Vec<members::Shown> {
-        let roster = self.gossip.as_ref().map(|gossip| gossip.roster().borrow().clone());
+        let roster = self
+            .gossip
+            .as_ref()
+            .map(|gossip| gossip.roster().borrow().clone());
         let name = |node: &NodeId| self.introductions.as_ref()?.of(node);
-        roster.map(|roster| members::shown(&roster, &self.seeds(), name)).unwrap_or_default()
+        roster
+            .map(|roster| members::shown(&roster, &self.seeds(), name))
+            .unwrap_or_default()
     }
 
     /// Has the members say what they are called, within a second.
@@ -230,14 +271,22 @@ impl Admin {
     }
 
     pub(super) fn seeds(&self) -> BTreeSet<SocketAddr> {
-        self.seeds.as_ref().map(|seeds| seeds.borrow().clone()).unwrap_or_default()
+        self.seeds
+            .as_ref()
+            .map(|seeds| seeds.borrow().clone())
+            .unwrap_or_default()
     }
 
     /// Where the home of the blob `digest=sha256:...` and its stand-bys answer, in their order; `None` if the query is
     /// none. Nobody is home where there are no peers.
     fn homes(&self, query: Option<&str>) -> Option<Vec<SocketAddr>> {
         let digest: Digest = query?.strip_prefix("digest=")?.parse().ok()?;
-        Some(self.gossip.as_ref().map(|gossip| gossip.homes(&TaskId::blob(digest))).unwrap_or_default())
+        Some(
+            self.gossip
+                .as_ref()
+                .map(|gossip| gossip.homes(&TaskId::blob(digest)))
+                .unwrap_or_default(),
+        )
     }
 
     /// Whether the agent is ready, and to whom more may be told also what its node is like.
@@ -250,21 +299,39 @@ impl Admin {
             return reply(status, TEXT, format!("{word}\n"));
         }
         // Members, and the hosts that this node's users talk to.
-        match self.access.check_closed(request.uri().path(), request.headers(), client) {
+        match self
+            .access
+            .check_closed(request.uri().path(), request.headers(), client)
+        {
             Ok(()) => reply(status, TEXT, Health::of(self).to_string()),
-            Err(refusal) => challenged(reply(status, TEXT, format!("{word}\nfor more: {refusal}\n")), refusal),
+            Err(refusal) => challenged(
+                reply(status, TEXT, format!("{word}\nfor more: {refusal}\n")),
+                refusal,
+            ),
         }
     }
 
     /// What is asked for is looked up before the method is, so that the paths stand in one table.
     fn answer(&self, request: &Request<Incoming>, client: Client) -> Answer {
-        let Some(answer) = self.read(request, client) else { return reply(StatusCode::NOT_FOUND, TEXT, "not found\n") };
+        let Some(answer) = self.read(request, client) else {
+            return reply(StatusCode::NOT_FOUND, TEXT, "not found\n");
+        };
         if matches!(*request.method(), Method::GET | Method::HEAD) {
             return answer;
         }
-        let mut refusal = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "not a method of this path\n");
-        let methods = if tasks::named(request.uri().path()).is_some() { "GET, HEAD, DELETE" } else { "GET, HEAD" };
-        refusal.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
+        let mut refusal = reply(
+            StatusCode::METHOD_NOT_ALLOWED,
+            TEXT,
+            "not a method of this path\n",
+        );
+        let methods = if tasks::named(request.uri().path()).is_some() {
+            "GET, HEAD, DELETE"
+        } else {
+            "GET, HEAD"
+        };
+        refusal
+            .headers_mut()
+            .insert(ALLOW, HeaderValue::from_static(methods));
         refusal
     }
 
@@ -277,33 +344,54 @@ impl Admin {
             "/metrics" => {
                 self.measure();
                 let mut text = String::new();
-                if prometheus_client::encoding::text::encode(&mut text, self.metrics.exposition()).is_err() {
-                    return Some(reply(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "the metrics cannot be written\n"));
+                if prometheus_client::encoding::text::encode(&mut text, self.metrics.exposition())
+                    .is_err()
+                {
+                    return Some(reply(
+                        StatusCode::INTERNAL_SERVER_ERROR,
+                        TEXT,
+                        "the metrics cannot be written\n",
+                    ));
                 }
-                reply(StatusCode::OK, "application/openmetrics-text; version=1.0.0; charset=utf-8", text)
+                reply(
+                    StatusCode::OK,
+                    "application/openmetrics-text; version=1.0.0; charset=utf-8",
+                    text,
+                )
             }
             "/args" => reply(StatusCode::OK, TEXT, process::args()),
             "/env" => reply(StatusCode::OK, TEXT, process::env()),
             "/debug/version" => json(&process::VERSION),
-            "/api/v1/sources" => {
-                json(&self.tally.read(self.metrics.registry_bytes.get(), self.metrics.past_swarm_bytes()))
-            }
+            "/api/v1/sources" => json(&self.tally.read(
+                self.metrics.registry_bytes.get(),
+                self.metrics.past_swarm_bytes(),
+            )),
             MEMBERS => json(&self.members()),
-            tasks::PATH => json(&match self.gossip.as_ref().filter(|_| is_of_cluster(request)) {
-                Some(gossip) => tasks::everywhere(&self.store, &self.flights, gossip),
-                None => tasks::all(&self.store, &self.flights),
-            }),
+            tasks::PATH => json(
+                &match self.gossip.as_ref().filter(|_| is_of_cluster(request)) {
+                    Some(gossip) => tasks::everywhere(&self.store, &self.flights, gossip),
+                    None => tasks::all(&self.store, &self.flights),
+                },
+            ),
             "/api/v1/pulls" => json(&self.flights.ended()),
             "/api/v1/missed" => json(&missed::shown(self.metrics.misses.all())),
             "/api/v1/tunnels" => json(&self.metrics.tunnels.hosts()),
             "/api/v1/holdings" => json(&self.holdings()),
             "/api/v1/homes" => match self.homes(request.uri().query()) {
                 Some(homes) => json(&homes),
-                None => reply(StatusCode::BAD_REQUEST, TEXT, "ask for ?digest=sha256:...\n"),
+                None => reply(
+                    StatusCode::BAD_REQUEST,
+                    TEXT,
+                    "ask for ?digest=sha256:...\n",
+                ),
             },
             _ => match tasks::one(tasks::named(path)?, &self.store, &self.flights) {
                 Some(task) => json(&task),
-                None => reply(StatusCode::NOT_FOUND, TEXT, "nothing of such a task is here\n"),
+                None => reply(
+                    StatusCode::NOT_FOUND,
+                    TEXT,
+                    "nothing of such a task is here\n",
+                ),
             },
         })
     }
@@ -311,18 +399,27 @@ impl Admin {
 
 /// Whether a request is about all members and not this one alone.
 fn is_of_cluster(request: &Request<Incoming>) -> bool {
-    request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "cluster=true"))
+    request
+        .uri()
+        .query()
+        .is_some_and(|query| query.split('&').any(|part| part == "cluster=true"))
 }
 
 /// Whether a query is `verbose`, with or without a value, as Kubernetes' own servers take it.
 fn asks_for_all(query: &str) -> bool {
-    query.split('&').any(|part| part.split('=').next() == Some("verbose"))
+    query
+        .split('&')
+        .any(|part| part.split('=').next() == Some("verbose"))
 }
 
 fn json(value: &impl Serialize) -> Answer {
     match serde_json::to_string(value) {
         Ok(json) => reply(StatusCode::OK, "application/json", json),
-        Err(_) => reply(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "it cannot be written\n"),
+        Err(_) => reply(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            TEXT,
+            "it cannot be written\n",
+        ),
     }
 }
 
@@ -338,14 +435,23 @@ fn refuse(path: &str, refusal: Refusal) -> Answer {
 /// Has an answer say that the token would help, which it may do whatever its status (RFC 9110, section 11.6.1).
 fn challenged(mut answer: Answer, refusal: Refusal) -> Answer {
     if refusal == Refusal::Token {
-        answer.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"darter\""));
+        answer.headers_mut().insert(
+            WWW_AUTHENTICATE,
+            HeaderValue::from_static("Basic realm=\"darter\""),
+        );
     }
     answer
 }
 
-pub(super) fn reply(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
+pub(super) fn reply(
+    status: StatusCode,
+    content_type: &'static str,
+    body: impl Into<Bytes>,
+) -> Answer {
     let mut response = Response::new(Full::new(body.into()).boxed_unsync());
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

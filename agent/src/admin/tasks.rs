@@ -44,7 +44,10 @@ impl Shown {
     /// Adds who else has it, and how many quarters.
     fn with(self, members: BTreeMap<SocketAddr, u8>) -> Self {
         let percent = |(member, quarters)| (member, quarters * (100 / QUARTERS_ALL));
-        Self { members: Some(members.into_iter().map(percent).collect()), ..self }
+        Self {
+            members: Some(members.into_iter().map(percent).collect()),
+            ..self
+        }
     }
 }
 
@@ -61,16 +64,30 @@ pub(super) async fn remove(name: &str, store: &Arc<Store>) -> Answer {
     };
     let (status, text) = match removed {
         CommandReply::Done => (StatusCode::OK, "removed from this node\n"),
-        CommandReply::InUse => (StatusCode::CONFLICT, "it is being pulled or read, and stays: try again later\n"),
-        CommandReply::NotHeld => (StatusCode::NOT_FOUND, "nothing of such a task is in the cache\n"),
-        CommandReply::Failed | CommandReply::Working => (StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n"),
+        CommandReply::InUse => (
+            StatusCode::CONFLICT,
+            "it is being pulled or read, and stays: try again later\n",
+        ),
+        CommandReply::NotHeld => (
+            StatusCode::NOT_FOUND,
+            "nothing of such a task is in the cache\n",
+        ),
+        CommandReply::Failed | CommandReply::Working => {
+            (StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n")
+        }
     };
     reply(status, TEXT, text)
 }
 
 /// Removes a task from the caches of all members, and says what has become of it.
-pub(super) async fn remove_everywhere(name: &str, store: &Arc<Store>, commander: &Commander) -> Answer {
-    let Ok(task) = name.parse::<TaskId>() else { return remove(name, store).await };
+pub(super) async fn remove_everywhere(
+    name: &str,
+    store: &Arc<Store>,
+    commander: &Commander,
+) -> Answer {
+    let Ok(task) = name.parse::<TaskId>() else {
+        return remove(name, store).await;
+    };
     let (here, mut report) = tokio::join!(command::remove(task, store), commander.remove(task));
     report.done += usize::from(here == CommandReply::Done);
     let mut text = format!("removed from {} nodes\n", report.done);
@@ -78,13 +95,21 @@ pub(super) async fn remove_everywhere(name: &str, store: &Arc<Store>, commander:
         text.push_str("it is being pulled or read on this node, and stays: try again later\n");
     }
     if !report.in_use.is_empty() {
-        let _ = writeln!(text, "it is being pulled or read there, and stays: {}", readable::named(&report.in_use));
+        let _ = writeln!(
+            text,
+            "it is being pulled or read there, and stays: {}",
+            readable::named(&report.in_use)
+        );
     }
     if !report.failed.is_empty() {
-        let _ =
-            writeln!(text, "no answer, or an earlier version that cannot be told: {}", readable::named(&report.failed));
+        let _ = writeln!(
+            text,
+            "no answer, or an earlier version that cannot be told: {}",
+            readable::named(&report.failed)
+        );
     }
-    let stays = here == CommandReply::InUse || !report.in_use.is_empty() || !report.failed.is_empty();
+    let stays =
+        here == CommandReply::InUse || !report.in_use.is_empty() || !report.failed.is_empty();
     let status = match report.done {
         _ if stays => StatusCode::CONFLICT,
         0 => StatusCode::NOT_FOUND,
@@ -95,20 +120,36 @@ pub(super) async fn remove_everywhere(name: &str, store: &Arc<Store>, commander:
 
 /// All that this node has something of.
 pub(super) fn all(store: &Store, flights: &Flights) -> Vec<Shown> {
-    store.tasks().iter().map(|task| shown(task, flights)).collect()
+    store
+        .tasks()
+        .iter()
+        .map(|task| shown(task, flights))
+        .collect()
 }
 
 /// The same for the whole cluster, as far as this node knows it. Only the first few members that get a task tell everybody.
 pub(super) fn everywhere(store: &Store, flights: &Flights, gossip: &Gossip) -> Vec<Shown> {
     let mut known = gossip.known();
     let here = store.tasks();
-    let mut all: Vec<Shown> =
-        here.iter().map(|task| shown(task, flights).with(known.remove(&task.0).unwrap_or_default())).collect();
+    let mut all: Vec<Shown> = here
+        .iter()
+        .map(|task| shown(task, flights).with(known.remove(&task.0).unwrap_or_default()))
+        .collect();
     all.extend(known.into_iter().map(|(task, members)| {
-        let bytes = gossip.geometry(&task).map_or(0, |geometry| geometry.length());
+        let bytes = gossip
+            .geometry(&task)
+            .map_or(0, |geometry| geometry.length());
         let name = flights.name(&task);
-        Shown { task: task.to_string(), name, bytes, held: 0, from_peers: 0, from_source: 0, members: None }
-            .with(members)
+        Shown {
+            task: task.to_string(),
+            name,
+            bytes,
+            held: 0,
+            from_peers: 0,
+            from_source: 0,
+            members: None,
+        }
+        .with(members)
     }));
     all
 }
@@ -118,21 +159,43 @@ pub(super) fn one(name: &str, store: &Store, flights: &Flights) -> Option<Shown>
     let task: TaskId = name.parse().ok()?;
     match store.look(&task) {
         Some((geometry, held)) => Some(shown(&(task, geometry, held), flights)),
-        None => flights.large_file(&task).map(|(bytes, Received { from_peers, from_source })| Shown {
-            task: task.to_string(),
-            name: flights.name(&task),
-            bytes,
-            held: 0,
-            from_peers,
-            from_source,
-            members: None,
-        }),
+        None => flights.large_file(&task).map(
+            |(
+                bytes,
+                Received {
+                    from_peers,
+                    from_source,
+                },
+            )| Shown {
+                task: task.to_string(),
+                name: flights.name(&task),
+                bytes,
+                held: 0,
+                from_peers,
+                from_source,
+                members: None,
+            },
+        ),
     }
 }
 
 fn shown((task, geometry, held): &(TaskId, Geometry, Bitmap), flights: &Flights) -> Shown {
-    let Received { from_peers, from_source } = flights.received(task).unwrap_or_default();
-    let held = held.iter().map(|piece| u64::from(geometry.piece_length(piece))).sum();
+    let Received {
+        from_peers,
+        from_source,
+    } = flights.received(task).unwrap_or_default();
+    let held = held
+        .iter()
+        .map(|piece| u64::from(geometry.piece_length(piece)))
+        .sum();
     let (name, bytes) = (flights.name(task), geometry.length());
-    Shown { task: task.to_string(), name, bytes, held, from_peers, from_source, members: None }
+    Shown {
+        task: task.to_string(),
+        name,
+        bytes,
+        held,
+        from_peers,
+        from_source,
+        members: None,
+    }
 }

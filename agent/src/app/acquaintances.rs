@@ -28,8 +28,11 @@ const KEEP_EVERY: Duration = Duration::from_secs(2);
 /// The source that a former run has left, if there is one. A torn or foreign file is as good as none.
 pub(super) fn recall(dir: &Path) -> Option<Source> {
     let text = fs::read_to_string(dir.join(FILE)).ok()?;
-    let addresses: Vec<Address> =
-        text.lines().take(KEPT_MAX).filter_map(|line| line.parse().ok().map(Address::Literal)).collect();
+    let addresses: Vec<Address> = text
+        .lines()
+        .take(KEPT_MAX)
+        .filter_map(|line| line.parse().ok().map(Address::Literal))
+        .collect();
     (!addresses.is_empty()).then_some(Source::Remembered { addresses })
 }
 
@@ -42,7 +45,11 @@ pub(super) async fn keep(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>)
     loop {
         let (members, epoch) = {
             let roster = roster.borrow_and_update();
-            let members = roster.members.values().map(|member| member.gossip).take(KEPT_MAX);
+            let members = roster
+                .members
+                .values()
+                .map(|member| member.gossip)
+                .take(KEPT_MAX);
             (members.collect::<BTreeSet<SocketAddr>>(), roster.me.epoch)
         };
         if !is_there(&dir, FILE).await {
@@ -87,7 +94,13 @@ async fn written(write: impl FnOnce() -> io::Result<()> + Send + 'static) -> boo
 fn write(dir: &Path, addresses: &BTreeSet<SocketAddr>) -> io::Result<()> {
     let new = dir.join("members.new");
     // Not synced: what a power cut takes is found again by discovery.
-    fs::write(&new, addresses.iter().map(|address| format!("{address}\n")).collect::<String>())?;
+    fs::write(
+        &new,
+        addresses
+            .iter()
+            .map(|address| format!("{address}\n"))
+            .collect::<String>(),
+    )?;
     fs::rename(new, dir.join(FILE))
 }
 
@@ -105,10 +118,17 @@ mod tests {
     fn what_was_kept_is_a_source_and_rubbish_is_none() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(recall(dir.path()), None);
-        let addresses: BTreeSet<SocketAddr> = ["10.0.0.1:8002", "[fd00::2]:8002"].map(|a| a.parse().unwrap()).into();
+        let addresses: BTreeSet<SocketAddr> = ["10.0.0.1:8002", "[fd00::2]:8002"]
+            .map(|a| a.parse().unwrap())
+            .into();
         write(dir.path(), &addresses).unwrap();
         let expected = addresses.into_iter().map(Address::Literal).collect();
-        assert_eq!(recall(dir.path()), Some(Source::Remembered { addresses: expected }));
+        assert_eq!(
+            recall(dir.path()),
+            Some(Source::Remembered {
+                addresses: expected
+            })
+        );
         fs::write(dir.path().join(FILE), "\0\u{1}\nnot an address\n").unwrap();
         assert_eq!(recall(dir.path()), None);
     }
@@ -118,15 +138,28 @@ mod tests {
         const BELIEVED: u64 = 9_000_000_000_000_000_000;
         let dir = tempfile::tempdir().unwrap();
         let at: SocketAddr = "10.0.0.1:8002".parse().unwrap();
-        let mut me =
-            Member { id: NodeId::from_bytes([1; 16]), gossip: at, peer: at, epoch: 1, role: Role::Node, zone: 0 };
-        let roster = |me| Arc::new(Roster { me, members: BTreeMap::new() });
+        let mut me = Member {
+            id: NodeId::from_bytes([1; 16]),
+            gossip: at,
+            peer: at,
+            epoch: 1,
+            role: Role::Node,
+            zone: 0,
+        };
+        let roster = |me| {
+            Arc::new(Roster {
+                me,
+                members: BTreeMap::new(),
+            })
+        };
         let (sender, receiver) = watch::channel(roster(me));
         let keeping = tokio::spawn(keep(dir.path().to_owned(), receiver));
         me.epoch = BELIEVED;
         sender.send_replace(roster(me));
-        let kept =
-            || fs::read_to_string(dir.path().join("epoch")).is_ok_and(|text| text.trim() == BELIEVED.to_string());
+        let kept = || {
+            fs::read_to_string(dir.path().join("epoch"))
+                .is_ok_and(|text| text.trim() == BELIEVED.to_string())
+        };
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while !kept() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -142,9 +175,22 @@ mod tests {
     async fn what_somebody_removed_is_written_again() {
         let dir = tempfile::tempdir().unwrap();
         let at: SocketAddr = "10.0.0.1:8002".parse().unwrap();
-        let me = Member { id: NodeId::from_bytes([1; 16]), gossip: at, peer: at, epoch: 7, role: Role::Node, zone: 0 };
-        let other = Member { id: NodeId::from_bytes([2; 16]), ..me };
-        let (sender, receiver) = watch::channel(Arc::new(Roster { me, members: [(other.id, other)].into() }));
+        let me = Member {
+            id: NodeId::from_bytes([1; 16]),
+            gossip: at,
+            peer: at,
+            epoch: 7,
+            role: Role::Node,
+            zone: 0,
+        };
+        let other = Member {
+            id: NodeId::from_bytes([2; 16]),
+            ..me
+        };
+        let (sender, receiver) = watch::channel(Arc::new(Roster {
+            me,
+            members: [(other.id, other)].into(),
+        }));
         let keeping = tokio::spawn(keep(dir.path().to_owned(), receiver));
         for _ in 0..2 {
             for file in [FILE, epoch::FILE] {

@@ -26,7 +26,9 @@ pub enum ActivationError {
     #[error("a socket that was passed to this process cannot be used: {0}")]
     Unusable(#[source] io::Error),
     /// It is a connection, as with `Accept=yes`.
-    #[error("a socket that was passed to this process is a connection and no listener (Accept=no is needed)")]
+    #[error(
+        "a socket that was passed to this process is a connection and no listener (Accept=no is needed)"
+    )]
     Connected,
     /// It is on another address.
     #[error(
@@ -43,7 +45,11 @@ pub enum ActivationError {
 }
 
 fn written(addresses: &[SocketAddr]) -> String {
-    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    addresses
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Takes the listeners that were passed to this process for some of the addresses `wanted`. To be called once, before there
@@ -54,14 +60,23 @@ fn written(addresses: &[SocketAddr]) -> String {
 /// If anything else was passed than TCP listeners on these addresses.
 pub fn take(wanted: &[SocketAddr]) -> Result<Passed, ActivationError> {
     let variable = |name| std::env::var(name).ok();
-    let count = count(variable("LISTEN_PID").as_deref(), variable("LISTEN_FDS").as_deref(), std::process::id());
+    let count = count(
+        variable("LISTEN_PID").as_deref(),
+        variable("LISTEN_FDS").as_deref(),
+        std::process::id(),
+    );
     if count == 0 {
         return Ok(Passed::new());
     }
     let mut sockets = ListenFd::from_env();
     let mut take = |at| {
-        let listener = sockets.take_tcp_listener(at).map_err(ActivationError::Unusable)?;
-        judge(listener.ok_or_else(|| ActivationError::Unusable(io::ErrorKind::NotFound.into()))?, wanted)
+        let listener = sockets
+            .take_tcp_listener(at)
+            .map_err(ActivationError::Unusable)?;
+        judge(
+            listener.ok_or_else(|| ActivationError::Unusable(io::ErrorKind::NotFound.into()))?,
+            wanted,
+        )
     };
     (0..count).map(&mut take).collect()
 }
@@ -74,16 +89,24 @@ fn count(listen_pid: Option<&str>, listen_fds: Option<&str>, process: u32) -> us
 }
 
 /// Passes the listener on, ready for the runtime, if it is one and on one of these addresses.
-fn judge(listener: TcpListener, wanted: &[SocketAddr]) -> Result<(SocketAddr, TcpListener), ActivationError> {
+fn judge(
+    listener: TcpListener,
+    wanted: &[SocketAddr],
+) -> Result<(SocketAddr, TcpListener), ActivationError> {
     if !socket_acceptconn(&listener).map_err(|error| ActivationError::Unusable(error.into()))? {
         return Err(ActivationError::Connected);
     }
     let passed = listener.local_addr().map_err(ActivationError::Unusable)?;
     let same = |listen: &&SocketAddr| (passed.ip(), passed.port()) == (listen.ip(), listen.port());
     let Some(listen) = wanted.iter().find(same) else {
-        return Err(ActivationError::Elsewhere { passed, wanted: wanted.to_vec() });
+        return Err(ActivationError::Elsewhere {
+            passed,
+            wanted: wanted.to_vec(),
+        });
     };
-    listener.set_nonblocking(true).map_err(ActivationError::Unusable)?;
+    listener
+        .set_nonblocking(true)
+        .map_err(ActivationError::Unusable)?;
     Ok((*listen, listener))
 }
 
@@ -107,7 +130,11 @@ mod tests {
             (None, Some("1"), 0),
             (None, None, 0),
         ] {
-            assert_eq!(count(pid, fds, 7), expected, "LISTEN_PID={pid:?} LISTEN_FDS={fds:?}");
+            assert_eq!(
+                count(pid, fds, 7),
+                expected,
+                "LISTEN_PID={pid:?} LISTEN_FDS={fds:?}"
+            );
         }
     }
 
@@ -117,16 +144,27 @@ mod tests {
         let (passed, another) = (listener(), listener());
         let wanted = [another.local_addr().unwrap(), passed.local_addr().unwrap()];
         let (listen, taken) = judge(passed, &wanted).unwrap();
-        assert_eq!((listen, taken.local_addr().unwrap()), (wanted[1], wanted[1]));
+        assert_eq!(
+            (listen, taken.local_addr().unwrap()),
+            (wanted[1], wanted[1])
+        );
 
         let passed = listener();
         let elsewhere = passed.local_addr().unwrap();
         let told = judge(passed, &wanted).unwrap_err().to_string();
-        assert!([elsewhere, wanted[0], wanted[1]].iter().all(|address| told.contains(&address.to_string())), "{told}");
+        assert!(
+            [elsewhere, wanted[0], wanted[1]]
+                .iter()
+                .all(|address| told.contains(&address.to_string())),
+            "{told}"
+        );
 
         let connection = TcpStream::connect(another.local_addr().unwrap()).unwrap();
         let local = connection.local_addr().unwrap();
         let connection = TcpListener::from(std::os::fd::OwnedFd::from(connection));
-        assert!(matches!(judge(connection, &[local]), Err(ActivationError::Connected)));
+        assert!(matches!(
+            judge(connection, &[local]),
+            Err(ActivationError::Connected)
+        ));
     }
 }

@@ -11,7 +11,13 @@ pub(super) fn raise() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // None is no limit.
     if current != maximum
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+        && let Err(error) = setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: maximum,
+                maximum,
+            },
+        )
     {
         tracing::warn!(%error, ?current, ?maximum, "the limit of open files could not be raised");
         return;
@@ -39,6 +45,9 @@ mod tests {
         assert_eq!(too_low(None), None);
         assert_eq!(too_low(Some(NEEDED)), None);
         let told = too_low(Some(1024)).unwrap_or_default();
-        assert!(told.contains("1024") && told.contains("LimitNOFILE="), "{told}");
+        assert!(
+            told.contains("1024") && told.contains("LimitNOFILE="),
+            "{told}"
+        );
     }
 }

@@ -31,10 +31,15 @@ pub fn next(dir: &Path) -> u64 {
         }
     };
     // A clock before 1970 counts as 0; it needs no more than 64 bits for half a billion years.
-    let clock = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+    let clock = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis() as u64);
     if last.saturating_sub(clock) > BEHIND {
         let behind_s = (last - clock) / 1000;
-        tracing::warn!(behind_s, "this host's clock is behind an earlier start of this node: it is wrong, or was then");
+        tracing::warn!(
+            behind_s,
+            "this host's clock is behind an earlier start of this node: it is wrong, or was then"
+        );
     }
     let epoch = clock.max(last.saturating_add(1));
     if let Err(error) = keep(dir, epoch) {
@@ -52,7 +57,12 @@ pub(super) fn keep(dir: &Path, epoch: u64) -> io::Result<()> {
         file.sync_all()?;
         fs::rename(&new, dir.join(FILE))
     };
-    write().map_err(|error| io::Error::new(error.kind(), format!("{} cannot be written: {error}", new.display())))
+    write().map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            format!("{} cannot be written: {error}", new.display()),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -66,7 +76,11 @@ mod tests {
         let first = next(dir.path());
         assert!(next(dir.path()) > first);
         keep(dir.path(), 9_000_000_000_000_000_000).unwrap();
-        assert_eq!(next(dir.path()), 9_000_000_000_000_000_001, "the clock went back");
+        assert_eq!(
+            next(dir.path()),
+            9_000_000_000_000_000_001,
+            "the clock went back"
+        );
         fs::write(dir.path().join(FILE), "torn").unwrap();
         assert!(next(dir.path()) >= first);
     }

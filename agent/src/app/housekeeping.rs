@@ -17,7 +17,11 @@ const SWEEP_EVERY: Duration = Duration::from_secs(15);
 const GOODBYES_MAX: usize = 32;
 
 /// Keeps the cache within its bounds and tells the cluster what is gone.
-pub(super) async fn keep(store: Arc<Store>, gossip: Option<Arc<Gossip>>, tracker: Arc<GossipTracker>) {
+pub(super) async fn keep(
+    store: Arc<Store>,
+    gossip: Option<Arc<Gossip>>,
+    tracker: Arc<GossipTracker>,
+) {
     let mut removed = store.removed();
     let mut goodbyes = JoinSet::new();
     let mut sweep = tokio::time::interval(SWEEP_EVERY);
@@ -42,8 +46,13 @@ pub(super) async fn keep(store: Arc<Store>, gossip: Option<Arc<Gossip>>, tracker
 
 /// Tells the home of a task that this node does not hold it any more, lest it sends others here for nothing.
 async fn leave_task(tracker: Arc<GossipTracker>, task: TaskId) {
-    let Some(home) = tracker.homes(&task).first().copied() else { return };
-    if let Err(error) = tracker.service_down(home, ServiceDownRequest { task }).await {
+    let Some(home) = tracker.homes(&task).first().copied() else {
+        return;
+    };
+    if let Err(error) = tracker
+        .service_down(home, ServiceDownRequest { task })
+        .await
+    {
         tracing::debug!(%task, %home, %error, "a home could not be told what is gone");
     }
 }
@@ -51,7 +60,9 @@ async fn leave_task(tracker: Arc<GossipTracker>, task: TaskId) {
 fn withdraw(gossip: Option<&Gossip>, task: TaskId) {
     tracing::info!(%task, "evicted from the cache");
     // Segments of files are not announced. Of a blob others may know from a former run of this node.
-    if let Some(gossip) = gossip.filter(|gossip| task.content().is_some() || gossip.geometry(&task).is_some()) {
+    if let Some(gossip) =
+        gossip.filter(|gossip| task.content().is_some() || gossip.geometry(&task).is_some())
+    {
         gossip.publish(EventBody::Remove { task });
     }
 }

@@ -61,7 +61,8 @@ impl Informer {
         let mut questions = Vec::new();
         let mut isolations = self.tracker.isolations();
         loop {
-            let members: BTreeSet<NodeId> = roster.borrow_and_update().members.keys().copied().collect();
+            let members: BTreeSet<NodeId> =
+                roster.borrow_and_update().members.keys().copied().collect();
             let first = told.is_empty();
             let new: BTreeSet<NodeId> = members.difference(&told).copied().collect();
             told = members;
@@ -76,7 +77,10 @@ impl Informer {
             }
             let mut over = std::pin::pin!(self.tracker.isolation_over());
             loop {
-                let next = questions.iter().map(|question: &Question| question.due).min();
+                let next = questions
+                    .iter()
+                    .map(|question: &Question| question.due)
+                    .min();
                 tokio::select! {
                     changed = roster.changed() => match changed {
                         Ok(()) => break,
@@ -106,10 +110,14 @@ impl Informer {
     /// Tells the homes that are meant what is here.
     async fn tell(&self, meant: impl Fn(NodeId) -> bool) {
         for (task, geometry, have) in self.store.tasks().into_iter().take(KNOWN_AGAIN_MAX) {
-            let Some(home) = self.tracker.homes(&task).first().copied() else { continue };
+            let Some(home) = self.tracker.homes(&task).first().copied() else {
+                continue;
+            };
             // A pull that has begun has said so itself, and keeps its home.
             if meant(home) && !self.flights.active().contains(&task) {
-                self.flights.make_known(home, (task, geometry, have), true).await;
+                self.flights
+                    .make_known(home, (task, geometry, have), true)
+                    .await;
                 tokio::time::sleep(KNOWN_AGAIN_PAUSE).await;
             }
         }
@@ -122,13 +130,18 @@ impl Informer {
             let task = borrowing.next().await;
             let home = self.tracker.homes(&task).first().copied();
             if let Some((home, (geometry, have))) = home.zip(self.store.look(&task)) {
-                self.flights.make_known(home, (task, geometry, have), true).await;
+                self.flights
+                    .make_known(home, (task, geometry, have), true)
+                    .await;
             }
         }
     }
 
     fn note(&self, questions: &mut Vec<Question>, task: TaskId, home: NodeId) {
-        let here = self.store.find(&task).is_some_and(|blob| !blob.held().is_empty());
+        let here = self
+            .store
+            .find(&task)
+            .is_some_and(|blob| !blob.held().is_empty());
         let roster = self.gossip.roster();
         let is_member = roster.borrow().members.contains_key(&home);
         if !here || !is_member || questions.len() >= QUESTIONS_MAX {
@@ -141,10 +154,19 @@ impl Informer {
     }
 
     async fn answer(&self, task: TaskId, home: NodeId) {
-        let holders = self.gossip.holders(&task).into_iter().filter(|(_, quarters)| *quarters == QUARTERS_ALL).count();
-        let Some(blob) = self.store.find(&task).filter(|_| holders < ADVERTISERS) else { return };
+        let holders = self
+            .gossip
+            .holders(&task)
+            .into_iter()
+            .filter(|(_, quarters)| *quarters == QUARTERS_ALL)
+            .count();
+        let Some(blob) = self.store.find(&task).filter(|_| holders < ADVERTISERS) else {
+            return;
+        };
         if !self.flights.active().contains(&task) {
-            self.flights.make_known(home, (task, *blob.geometry(), blob.held()), true).await;
+            self.flights
+                .make_known(home, (task, *blob.geometry(), blob.held()), true)
+                .await;
         }
     }
 }

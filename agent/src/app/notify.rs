@@ -28,7 +28,9 @@ impl State {
 
 /// Tells the service manager, if there is one that asked for it. A failure is logged: the manager will act on silence.
 pub fn tell(state: State) {
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else { return };
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
+        return;
+    };
     if let Err(error) = send(&socket, state) {
         tracing::warn!(%error, ?state, "the service manager could not be told");
     }
@@ -64,7 +66,8 @@ mod tests {
         assert_eq!(received(&socket), b"READY=1\n");
 
         let name = format!("darter-test-{}", std::process::id());
-        let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+        let socket =
+            UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         send(OsStr::new(&format!("@{name}")), State::Stopping).unwrap();
         assert_eq!(received(&socket), b"STOPPING=1\n");
 

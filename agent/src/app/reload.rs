@@ -12,7 +12,12 @@ use darter_config::{Config, Identity, Limits, Problems};
 use super::telemetry::Log;
 
 /// Takes over what can be, and tells how the rest of what was read now differs from what is in force.
-pub(super) fn take_over(running: &mut Config, read: Result<Config, Problems>, log: &Log, limits: &RateLimits) {
+pub(super) fn take_over(
+    running: &mut Config,
+    read: Result<Config, Problems>,
+    log: &Log,
+    limits: &RateLimits,
+) {
     match read {
         Ok(read) => {
             if running.log != read.log {
@@ -21,26 +26,49 @@ pub(super) fn take_over(running: &mut Config, read: Result<Config, Problems>, lo
                 running.log.clone_from(&read.log);
             }
             if running.limits != read.limits {
-                let Limits { download, upload, per_task } = read.limits;
+                let Limits {
+                    download,
+                    upload,
+                    per_task,
+                } = read.limits;
                 limits.set(download, upload, per_task);
-                tracing::info!(download, upload, per_task, "the rate limits were taken over");
+                tracing::info!(
+                    download,
+                    upload,
+                    per_task,
+                    "the rate limits were taken over"
+                );
                 running.limits = read.limits;
             }
             match changed(running, &read).join(", ") {
-                keys if keys.is_empty() => tracing::info!("the configuration was read again: all of it is in force"),
+                keys if keys.is_empty() => {
+                    tracing::info!("the configuration was read again: all of it is in force")
+                }
                 keys => {
-                    tracing::warn!("the configuration has changed in {keys}: restart the agent to put that into force");
+                    tracing::warn!(
+                        "the configuration has changed in {keys}: restart the agent to put that into force"
+                    );
                 }
             }
             let credentials = std::env::var_os("CREDENTIALS_DIRECTORY");
-            if is_copy(running.secret_file.as_deref(), credentials.as_deref().map(Path::new)) {
-                tracing::info!("the secret is systemd's copy from the start: restart the agent if you have changed it");
+            if is_copy(
+                running.secret_file.as_deref(),
+                credentials.as_deref().map(Path::new),
+            ) {
+                tracing::info!(
+                    "the secret is systemd's copy from the start: restart the agent if you have changed it"
+                );
             }
         }
         Err(problems) => {
-            tracing::warn!("the configuration cannot be used, the agent goes on with the one that it started with");
+            tracing::warn!(
+                "the configuration cannot be used, the agent goes on with the one that it started with"
+            );
             // A line each, as the log has it.
-            problems.to_string().lines().for_each(|problem| tracing::warn!("{problem}"));
+            problems
+                .to_string()
+                .lines()
+                .for_each(|problem| tracing::warn!("{problem}"));
         }
     }
 }
@@ -48,13 +76,20 @@ pub(super) fn take_over(running: &mut Config, read: Result<Config, Problems>, lo
 /// Whether the secret is a credential, which systemd copies when it starts the service: its file looks the same whatever the
 /// operator has written since.
 fn is_copy(secret_file: Option<&Path>, credentials: Option<&Path>) -> bool {
-    secret_file.zip(credentials).is_some_and(|(file, credentials)| file.starts_with(credentials))
+    secret_file
+        .zip(credentials)
+        .is_some_and(|(file, credentials)| file.starts_with(credentials))
 }
 
 /// The top-level keys whose values differ, files that they name included.
 fn changed(running: &Config, read: &Config) -> Vec<&'static str> {
     let (running, read) = (values(running), values(read));
-    running.into_iter().zip(read).filter(|(running, read)| running != read).map(|((key, _), _)| key).collect()
+    running
+        .into_iter()
+        .zip(read)
+        .filter(|(running, read)| running != read)
+        .map(|((key, _), _)| key)
+        .collect()
 }
 
 /// Each top-level key with what it says, to be compared and not to be shown: secrets and keys stand there as digests.
@@ -62,15 +97,30 @@ fn values(config: &Config) -> [(&'static str, String); 22] {
     let identity = |identity: Option<&Identity>| {
         identity.map(|identity| {
             let key = blake3::hash(identity.key.expose().secret_der());
-            (identity.cert_file.clone(), identity.key_file.clone(), identity.chain.clone(), key)
+            (
+                identity.cert_file.clone(),
+                identity.key_file.clone(),
+                identity.chain.clone(),
+                key,
+            )
         })
     };
-    let secrets: Vec<_> = config.secrets.iter().map(|secret| blake3::hash(secret.expose())).collect();
+    let secrets: Vec<_> = config
+        .secrets
+        .iter()
+        .map(|secret| blake3::hash(secret.expose()))
+        .collect();
     let Config { proxy, hijack, .. } = config;
     [
         ("node", format!("{:?}", config.node)),
-        ("secret_file", format!("{:?} {secrets:?}", config.secret_file)),
-        ("proxy", format!("{:?} {:?}", proxy.listen, identity(proxy.tls.as_deref()))),
+        (
+            "secret_file",
+            format!("{:?} {secrets:?}", config.secret_file),
+        ),
+        (
+            "proxy",
+            format!("{:?} {:?}", proxy.listen, identity(proxy.tls.as_deref())),
+        ),
         ("peer", format!("{:?}", config.peer)),
         ("gossip", format!("{:?}", config.gossip)),
         (
@@ -79,7 +129,11 @@ fn values(config: &Config) -> [(&'static str, String); 22] {
                 "{:?} {} {:?}",
                 config.admin.listen,
                 config.admin.public_metrics,
-                config.admin.token.as_ref().map(|it| blake3::hash(it.expose().as_bytes()))
+                config
+                    .admin
+                    .token
+                    .as_ref()
+                    .map(|it| blake3::hash(it.expose().as_bytes()))
             ),
         ),
         ("discovery", format!("{:?}", config.discovery)),
@@ -88,9 +142,19 @@ fn values(config: &Config) -> [(&'static str, String); 22] {
         ("registry_mirror", format!("{:?}", config.registry_mirror)),
         ("endpoints", format!("{:?}", config.endpoints)),
         ("rules", format!("{:?}", config.rules)),
-        ("hijack", format!("{:?} {:?}", hijack.hosts, identity(hijack.identity.as_deref()))),
+        (
+            "hijack",
+            format!(
+                "{:?} {:?}",
+                hijack.hosts,
+                identity(hijack.identity.as_deref())
+            ),
+        ),
         ("registries", format!("{:?}", config.registries)),
-        ("when_registry_down", format!("{:?}", config.when_registry_down)),
+        (
+            "when_registry_down",
+            format!("{:?}", config.when_registry_down),
+        ),
         ("tag_ttl", format!("{:?}", config.tag_ttl)),
         ("piece_size", format!("{:?}", config.piece_size)),
         ("verify", format!("{:?}", config.verify)),
@@ -114,7 +178,10 @@ mod tests {
     #[test]
     fn every_key_is_compared() {
         let defaults = defaults::yaml();
-        let top = defaults.lines().filter(|line| !line.starts_with([' ', '#'])).filter_map(|line| line.split_once(':'));
+        let top = defaults
+            .lines()
+            .filter(|line| !line.starts_with([' ', '#']))
+            .filter_map(|line| line.split_once(':'));
         let mut keys: Vec<_> = top.map(|(key, _)| key).collect();
         let mut compared = values(&config("")).map(|(key, _)| key);
         keys.sort_unstable();
@@ -126,7 +193,8 @@ mod tests {
     fn what_has_changed_is_named_and_nothing_else() {
         let before = config("{verify: streaming, cache: {max_size: 20GiB}}");
         assert_eq!(changed(&before, &config("# the same\n")), [""; 0]);
-        let after = config("{verify: before_stream, cache: {max_size: 21GiB}, rules: [{regex: x}]}");
+        let after =
+            config("{verify: before_stream, cache: {max_size: 21GiB}, rules: [{regex: x}]}");
         assert_eq!(changed(&before, &after), ["cache", "rules", "verify"]);
         let secret = |bytes: [u8; 32]| {
             let mut config = config("");
@@ -143,9 +211,14 @@ mod tests {
         let file = dir.path().join("ca.crt");
         let renewed = || {
             let key = rcgen::KeyPair::generate().unwrap();
-            let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+            let certificate = rcgen::CertificateParams::default()
+                .self_signed(&key)
+                .unwrap();
             std::fs::write(&file, certificate.pem()).unwrap();
-            config(&format!("registries: {{a.org: {{ca_file: {}}}}}", file.display()))
+            config(&format!(
+                "registries: {{a.org: {{ca_file: {}}}}}",
+                file.display()
+            ))
         };
         let (before, after) = (renewed(), renewed());
         assert_eq!(changed(&before, &after), ["registries"]);
@@ -153,10 +226,15 @@ mod tests {
 
     #[test]
     fn a_credential_of_systemd_is_known_by_its_place() {
-        let [credentials, secret, own] =
-            ["/run/credentials/darter.service", "/run/credentials/darter.service/secret", "/etc/darter/secret"]
-                .map(|path| Some(Path::new(path)));
+        let [credentials, secret, own] = [
+            "/run/credentials/darter.service",
+            "/run/credentials/darter.service/secret",
+            "/etc/darter/secret",
+        ]
+        .map(|path| Some(Path::new(path)));
         assert!(is_copy(secret, credentials));
-        assert!(!is_copy(own, credentials) && !is_copy(secret, None) && !is_copy(None, credentials));
+        assert!(
+            !is_copy(own, credentials) && !is_copy(secret, None) && !is_copy(None, credentials)
+        );
     }
 }

@@ -29,7 +29,8 @@ pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, fligh
     let mut events = gossip.events();
     members_known(gossip.roster()).await;
     let known = gossip.known().into_iter();
-    let whole = known.filter(|(_, holders)| holders.values().any(|quarters| *quarters == QUARTERS_ALL));
+    let whole =
+        known.filter(|(_, holders)| holders.values().any(|quarters| *quarters == QUARTERS_ALL));
     let mut waiting: BTreeSet<TaskId> = whole.map(|(task, _)| task).take(WAITING_MAX).collect();
     let mut pulls = JoinSet::new();
     loop {
@@ -37,9 +38,17 @@ pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, fligh
             && let Some(task) = waiting.pop_first()
         {
             let is_home = tracker.homes(&task).first() == Some(&gossip.roster().borrow().me.id);
-            if let Some(geometry) = gossip.geometry(&task).filter(|_| is_home && task.content().is_some()) {
+            if let Some(geometry) = gossip
+                .geometry(&task)
+                .filter(|_| is_home && task.content().is_some())
+            {
                 let flights = flights.clone();
-                pulls.spawn(async move { (task, flights.fetch_from_peers(task, geometry.length()).await) });
+                pulls.spawn(async move {
+                    (
+                        task,
+                        flights.fetch_from_peers(task, geometry.length()).await,
+                    )
+                });
             }
         }
         tokio::select! {
@@ -58,7 +67,11 @@ async fn whole_somewhere(events: &mut broadcast::Receiver<MembershipEvent>) -> O
     loop {
         match events.recv().await {
             Ok(MembershipEvent::Event(signed)) => {
-                if let EventBody::Progress { task, quarters: QUARTERS_ALL } = signed.event.body {
+                if let EventBody::Progress {
+                    task,
+                    quarters: QUARTERS_ALL,
+                } = signed.event.body
+                {
                     return Some(task);
                 }
             }

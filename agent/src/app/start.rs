@@ -36,7 +36,8 @@ use tokio::sync::watch;
 use super::activation::Passed;
 use super::inform::{Informer, members_known};
 use super::{
-    Peers, Running, STOP_MAX, Tasks, UPLOAD_DRAIN, acquaintances, epoch, housekeeping, seed, taint, wiring, zone,
+    Peers, Running, STOP_MAX, Tasks, UPLOAD_DRAIN, acquaintances, epoch, housekeeping, seed, taint,
+    wiring, zone,
 };
 use crate::admin::{Admin, Readiness, Seats};
 use crate::preheat::{Connect, Preheats};
@@ -56,20 +57,35 @@ const OWN_CLIENT_BYTES: usize = 256 * 1024;
 /// If a part cannot be started: says which and why.
 pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Running> {
     let metrics = Arc::new(Metrics::default());
-    let store = Store::open(wiring::store(config), metrics.clone()).context("the cache cannot be used")?;
+    let store =
+        Store::open(wiring::store(config), metrics.clone()).context("the cache cannot be used")?;
     let (keys, node) = identity(config)?;
     let upstream = upstream(config, &metrics)?;
     // Everything is bound before anything is announced.
     let listeners = Listeners::bind(config, passed).await?;
     let tasks = Tasks::default();
     let zone = Arc::default();
-    let (peers, discovery) = join(config, &keys, &node, &metrics, &tasks, &zone).await?.unzip();
+    let (peers, discovery) = join(config, &keys, &node, &metrics, &tasks, &zone)
+        .await?
+        .unzip();
 
-    let (home, home_loop) = HomeHandle::start(Home::new(node.id(), rand::rng().random()), store.clone(), peers.clone());
-    let members = peers.as_ref().map(|(gossip, transport)| (transport.clone(), gossip.roster()));
-    let tracker = Arc::new(GossipTracker::new(node.id(), home.clone(), members.clone(), metrics.clone()));
-    let introductions =
-        members.clone().map(|members| Arc::new(Introductions::new(members, config.node.name.clone(), zone)));
+    let (home, home_loop) = HomeHandle::start(
+        Home::new(node.id(), rand::rng().random()),
+        store.clone(),
+        peers.clone(),
+    );
+    let members = peers
+        .as_ref()
+        .map(|(gossip, transport)| (transport.clone(), gossip.roster()));
+    let tracker = Arc::new(GossipTracker::new(
+        node.id(),
+        home.clone(),
+        members.clone(),
+        metrics.clone(),
+    ));
+    let introductions = members
+        .clone()
+        .map(|members| Arc::new(Introductions::new(members, config.node.name.clone(), zone)));
     let tally = Arc::new(Tally::default());
     let (gossip, transport) = peers.clone().unzip();
     let flights = Flights::new(Context {
@@ -92,14 +108,34 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
     settings.drain += STOP_MAX - DRAIN;
     let proxy = Proxy::new(&settings, upstream, flights.clone(), metrics.clone())?;
     let tag_homes = Arc::new(TagHomes::new(tracker.clone()));
-    let proxy = Arc::new(proxy.with_tags(front::tag_ttls(config)?, tag_homes).with_images(images.clone()));
+    let proxy = Arc::new(
+        proxy
+            .with_tags(front::tag_ttls(config)?, tag_homes)
+            .with_images(images.clone()),
+    );
 
     let drain = config.drain;
-    let running =
-        Running { drain, metrics, tally, peers, discovery, tracker, flights, images, store, home: home_loop, tasks };
+    let running = Running {
+        drain,
+        metrics,
+        tally,
+        peers,
+        discovery,
+        tracker,
+        flights,
+        images,
+        store,
+        home: home_loop,
+        tasks,
+    };
     running.serve_clients(&proxy, listeners.proxy, listeners.further);
     let readiness = Readiness::default();
-    running.serve_operators(config, &proxy, listeners.admin, (readiness.clone(), introductions.clone()));
+    running.serve_operators(
+        config,
+        &proxy,
+        listeners.admin,
+        (readiness.clone(), introductions.clone()),
+    );
     running.serve_peers(home, introductions);
     running.keep_up(config, readiness);
     tracing::info!(
@@ -129,7 +165,8 @@ fn identity(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey>)>
         None => ClusterKeys::new(&config.node.cluster, &[rand::rng().random::<[u8; 32]>()])?,
     };
     let epoch = epoch::next(&config.cache.dir);
-    let node = NodeKey::new(&keys, &rand::rng().random(), epoch).context("no key pair could be made")?;
+    let node =
+        NodeKey::new(&keys, &rand::rng().random(), epoch).context("no key pair could be made")?;
     Ok((Arc::new(keys), Arc::new(node)))
 }
 
@@ -143,17 +180,32 @@ struct Listeners {
 
 impl Listeners {
     async fn bind(config: &Config, mut passed: Passed) -> anyhow::Result<Self> {
-        let proxy = listen(config.proxy.listen, &mut passed).await.context("proxy.listen")?;
+        let proxy = listen(config.proxy.listen, &mut passed)
+            .await
+            .context("proxy.listen")?;
         let mut further = Vec::new();
         for mirror in &config.registry_mirror.listeners {
-            let listener = listen(mirror.listen, &mut passed).await.context("registry_mirror.listeners")?;
+            let listener = listen(mirror.listen, &mut passed)
+                .await
+                .context("registry_mirror.listeners")?;
             further.push((listener, Port::Mirror(mirror.remote.to_string().parse()?)));
         }
         if let Some(address) = config.endpoints.listen {
-            further.push((listen(address, &mut passed).await.context("endpoints.listen")?, Port::Endpoints));
+            further.push((
+                listen(address, &mut passed)
+                    .await
+                    .context("endpoints.listen")?,
+                Port::Endpoints,
+            ));
         }
-        let admin = TcpListener::bind(config.admin.listen).await.context("admin.listen")?;
-        Ok(Self { proxy, further, admin })
+        let admin = TcpListener::bind(config.admin.listen)
+            .await
+            .context("admin.listen")?;
+        Ok(Self {
+            proxy,
+            further,
+            admin,
+        })
     }
 }
 
@@ -181,13 +233,27 @@ async fn join(
         metrics.members.set(1);
         return Ok(None);
     }
-    let transport = Transport::bind(config.peer.listen, config.peer.transport, keys.clone(), node, metrics.clone())
-        .context("peer.listen")?;
+    let transport = Transport::bind(
+        config.peer.listen,
+        config.peer.transport,
+        keys.clone(),
+        node,
+        metrics.clone(),
+    )
+    .context("peer.listen")?;
     let mut zone = Box::pin(zone::find(config, zone.clone()));
     let known_zone = tokio::time::timeout(zone::PATIENCE, &mut zone).await.ok();
     // Where it listens as well: at all addresses of this host, more than one of which others may name.
-    let own = vec![SocketAddr::new(config.node.advertise, config.gossip.listen.port()), config.gossip.listen];
-    let sources = config.discovery.iter().cloned().chain(acquaintances::recall(&config.cache.dir)).collect();
+    let own = vec![
+        SocketAddr::new(config.node.advertise, config.gossip.listen.port()),
+        config.gossip.listen,
+    ];
+    let sources = config
+        .discovery
+        .iter()
+        .cloned()
+        .chain(acquaintances::recall(&config.cache.dir))
+        .collect();
     let discovery = Discovery::start(sources, own);
     let settings = GossipSettings {
         listen: config.gossip.listen,
@@ -197,7 +263,13 @@ async fn join(
         role: config.node.role,
         zone: known_zone.unwrap_or_default(),
     };
-    let gossip = Arc::new(Gossip::start(&settings, keys.clone(), node.clone(), &discovery, metrics.clone())?);
+    let gossip = Arc::new(Gossip::start(
+        &settings,
+        keys.clone(),
+        node.clone(),
+        &discovery,
+        metrics.clone(),
+    )?);
     if known_zone.is_none() {
         let gossip = gossip.clone();
         tasks.keep(async move { gossip.set_zone(zone.await).await });
@@ -207,16 +279,27 @@ async fn join(
 
 /// What pulls tell a collector, where the configuration names one.
 fn traces(config: &Config, node: &NodeKey, upstream: &Arc<Upstream>, tasks: &Tasks) -> Traces {
-    let Some(url) = &config.traces else { return Traces::default() };
+    let Some(url) = &config.traces else {
+        return Traces::default();
+    };
     let (host, cluster) = (config.node.name.clone(), config.node.cluster.clone());
-    let origin = traces::Origin { host, cluster, instance: node.id().to_string() };
+    let origin = traces::Origin {
+        host,
+        cluster,
+        instance: node.id().to_string(),
+    };
     let (traces, collector) = Collector::new(upstream.clone(), url.clone(), origin);
     tasks.backs.spawn(collector.run(tasks.back.clone()));
     traces
 }
 
 impl Running {
-    fn serve_clients(&self, proxy: &Arc<Proxy>, listener: TcpListener, further: Vec<(TcpListener, Port)>) {
+    fn serve_clients(
+        &self,
+        proxy: &Arc<Proxy>,
+        listener: TcpListener,
+        further: Vec<(TcpListener, Port)>,
+    ) {
         let Tasks { front, fronts, .. } = &self.tasks;
         fronts.spawn(proxy.clone().serve(listener, Port::Proxy, front.clone()));
         for (listener, port) in further {
@@ -231,15 +314,25 @@ impl Running {
         listener: TcpListener,
         (readiness, introductions): (Readiness, Option<Arc<Introductions>>),
     ) {
-        let Tasks { front, fronts, back, backs } = &self.tasks;
-        let commander =
-            self.peers.as_ref().map(|(gossip, transport)| Commander::new(transport.clone(), gossip.roster()));
+        let Tasks {
+            front,
+            fronts,
+            back,
+            backs,
+        } = &self.tasks;
+        let commander = self
+            .peers
+            .as_ref()
+            .map(|(gossip, transport)| Commander::new(transport.clone(), gossip.roster()));
         let own_client = own_client(proxy, &self.tasks);
         let admin = Admin {
             metrics: self.metrics.clone(),
             tally: self.tally.clone(),
             gossip: self.gossip(),
-            seeds: self.discovery.as_ref().map(|discovery| discovery.seeds.clone()),
+            seeds: self
+                .discovery
+                .as_ref()
+                .map(|discovery| discovery.seeds.clone()),
             tracker: self.tracker.clone(),
             store: self.store.clone(),
             flights: self.flights.clone(),
@@ -266,32 +359,63 @@ impl Running {
     }
 
     fn serve_peers(&self, home: HomeHandle, introductions: Option<Arc<Introductions>>) {
-        let Some(((_, transport), introductions)) = self.peers.as_ref().zip(introductions) else { return };
+        let Some(((_, transport), introductions)) = self.peers.as_ref().zip(introductions) else {
+            return;
+        };
         let Tasks { back, backs, .. } = &self.tasks;
         let images = self.images.clone();
         let images: ServeImages = Box::new(move |stream| images.clone().serve(stream));
-        let uploader =
-            Uploader::new(self.store.clone(), self.flights.clone(), home, introductions, images, self.metrics.clone());
+        let uploader = Uploader::new(
+            self.store.clone(),
+            self.flights.clone(),
+            home,
+            introductions,
+            images,
+            self.metrics.clone(),
+        );
         backs.spawn(uploader.run(transport.clone(), back.clone(), UPLOAD_DRAIN));
     }
 
     /// Looks after the cache, and after what the cluster and the next start know of this node.
     fn keep_up(&self, config: &Config, readiness: Readiness) {
-        let (store, flights, tracker) = (self.store.clone(), self.flights.clone(), self.tracker.clone());
-        self.tasks.keep(repair::run(flights.clone(), config.cache.scrub));
-        self.tasks.keep(housekeeping::keep(store.clone(), self.gossip(), tracker.clone()));
+        let (store, flights, tracker) = (
+            self.store.clone(),
+            self.flights.clone(),
+            self.tracker.clone(),
+        );
+        self.tasks
+            .keep(repair::run(flights.clone(), config.cache.scrub));
+        self.tasks.keep(housekeeping::keep(
+            store.clone(),
+            self.gossip(),
+            tracker.clone(),
+        ));
         self.tasks.keep(self.images.clone().run());
         let untaint = taint::take_off(config);
         let Some((gossip, discovery)) = self.gossip().zip(self.discovery.as_ref()) else {
             readiness.set();
             return self.tasks.keep(untaint);
         };
-        self.tasks.keep(acquaintances::keep(config.cache.dir.clone(), gossip.roster()));
+        self.tasks.keep(acquaintances::keep(
+            config.cache.dir.clone(),
+            gossip.roster(),
+        ));
         if config.node.role == Role::Seed {
-            self.tasks.keep(seed::keep(gossip.clone(), tracker.clone(), flights.clone()));
+            self.tasks
+                .keep(seed::keep(gossip.clone(), tracker.clone(), flights.clone()));
         }
         let sought = (discovery.first_round.clone(), discovery.seeds.clone());
-        self.tasks.keep(become_ready(readiness, sought, untaint, Informer { gossip, tracker, store, flights }));
+        self.tasks.keep(become_ready(
+            readiness,
+            sought,
+            untaint,
+            Informer {
+                gossip,
+                tracker,
+                store,
+                flights,
+            },
+        ));
     }
 
     fn gossip(&self) -> Option<Arc<Gossip>> {
@@ -335,7 +459,10 @@ async fn become_ready(
 /// Waits until a node that has somebody to ask knows the others, and they know it: before that it would fetch what they have.
 async fn joined(mut roster: watch::Receiver<Arc<Roster>>) {
     let answered = roster.wait_for(|roster| !roster.members.is_empty());
-    if tokio::time::timeout(ANSWER_PATIENCE, answered).await.is_ok() {
+    if tokio::time::timeout(ANSWER_PATIENCE, answered)
+        .await
+        .is_ok()
+    {
         let _ = tokio::time::timeout(JOIN_PATIENCE, members_known(roster.clone())).await;
     }
 }

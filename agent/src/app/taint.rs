@@ -10,11 +10,16 @@ use super::zone::kubeconfig;
 
 /// Takes the startup taint off this node, where the configuration names one.
 pub(super) fn take_off(config: &Config) -> impl Future<Output = ()> + Send + 'static + use<> {
-    let (taint, node) = (config.node.startup_taint.clone(), config.node.kubernetes_node.clone());
+    let (taint, node) = (
+        config.node.startup_taint.clone(),
+        config.node.kubernetes_node.clone(),
+    );
     let kubeconfig = kubeconfig(config);
     async move {
         match (taint, node) {
-            (Some(taint), Some(node)) => kubernetes::untaint(&node, &taint, kubeconfig.as_deref()).await,
+            (Some(taint), Some(node)) => {
+                kubernetes::untaint(&node, &taint, kubeconfig.as_deref()).await
+            }
             (Some(taint), None) => {
                 tracing::warn!(
                     taint,

@@ -44,23 +44,42 @@ impl Log {
     pub fn start(filter: Option<&str>, file: Option<&Path>) -> Result<Self, LogError> {
         let writer = match file {
             Some(path) => {
-                let opened = LogFile::open(path).map_err(|error| LogError::File { path: path.to_path_buf(), error });
+                let opened = LogFile::open(path).map_err(|error| LogError::File {
+                    path: path.to_path_buf(),
+                    error,
+                });
                 BoxMakeWriter::new(Mutex::new(opened?))
             }
             None => BoxMakeWriter::new(io::stderr),
         };
         let text = filter.unwrap_or_default();
         let (filter, handle) = reload::Layer::new(log_filter::parse(text)?);
-        let lines = fmt::layer().fmt_fields(plain::Plain::default()).with_writer(writer);
+        let lines = fmt::layer()
+            .fmt_fields(plain::Plain::default())
+            .with_writer(writer);
         let lines = if file.is_none() && journal::is_stderr() {
-            let line = Format::default().without_time().with_target(false).with_ansi(false);
-            lines.with_ansi(false).event_format(journal::Weighted(line)).boxed()
+            let line = Format::default()
+                .without_time()
+                .with_target(false)
+                .with_ansi(false);
+            lines
+                .with_ansi(false)
+                .event_format(journal::Weighted(line))
+                .boxed()
         } else {
-            lines.with_ansi(file.is_none() && io::stderr().is_terminal()).with_target(false).boxed()
+            lines
+                .with_ansi(file.is_none() && io::stderr().is_terminal())
+                .with_target(false)
+                .boxed()
         };
-        tracing_subscriber::registry().with(filter).with(lines).init();
+        tracing_subscriber::registry()
+            .with(filter)
+            .with(lines)
+            .init();
         for word in log_filter::modules(text) {
-            tracing::warn!("log: {word:?} is no level, and is taken for a module of which everything is logged");
+            tracing::warn!(
+                "log: {word:?} is no level, and is taken for a module of which everything is logged"
+            );
         }
         Ok(Self(handle))
     }

@@ -27,7 +27,11 @@ pub fn store(config: &Config) -> store::Settings {
 /// How fast it may move what the swarm carries.
 #[must_use]
 pub fn limits(config: &Config) -> Arc<RateLimits> {
-    let Limits { download, upload, per_task } = config.limits;
+    let Limits {
+        download,
+        upload,
+        per_task,
+    } = config.limits;
     RateLimits::new(download, upload, per_task)
 }
 
@@ -35,7 +39,11 @@ pub fn limits(config: &Config) -> Arc<RateLimits> {
 #[must_use]
 pub fn access(config: &Config) -> Access {
     Access {
-        token: config.admin.token.as_ref().map(|token| token.expose().as_str().into()),
+        token: config
+            .admin
+            .token
+            .as_ref()
+            .map(|token| token.expose().as_str().into()),
         public_metrics: config.admin.public_metrics,
         names: Names::new(&config.node.name, &config.node.host_names),
     }

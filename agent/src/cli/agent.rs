@@ -26,7 +26,12 @@ const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 #[derive(Clone, Debug, clap::Args)]
 pub struct Agent {
     /// Where the agent's admin port is.
-    #[arg(long, value_name = "ADDRESS", env = "DARTER_ADMIN", default_value = "127.0.0.1:15003")]
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        env = "DARTER_ADMIN",
+        default_value = "127.0.0.1:15003"
+    )]
     pub admin: SocketAddr,
     /// The file of `admin.token_file`, where the agent asks for it. That of this machine's own agent is found by its configuration.
     #[arg(long, value_name = "FILE", env = "DARTER_ADMIN_TOKEN_FILE")]
@@ -38,7 +43,11 @@ impl Agent {
     pub(super) async fn get(&self, path: &str) -> anyhow::Result<Value> {
         let (status, answer) = self.ask(Method::GET, path, &Value::Null).await?;
         if status == StatusCode::FORBIDDEN {
-            bail!("the agent at {} refuses: {}", self.admin, plain(String::from_utf8_lossy(&answer).trim()));
+            bail!(
+                "the agent at {} refuses: {}",
+                self.admin,
+                plain(String::from_utf8_lossy(&answer).trim())
+            );
         }
         if !status.is_success() {
             bail!("{path} was answered with {status}: is this agent of an earlier version?");
@@ -47,10 +56,16 @@ impl Agent {
     }
 
     fn read(&self, answer: &[u8]) -> anyhow::Result<Value> {
-        serde_json::from_slice(answer).with_context(|| format!("{} is no agent's admin port", self.admin))
+        serde_json::from_slice(answer)
+            .with_context(|| format!("{} is no agent's admin port", self.admin))
     }
 
-    pub(super) async fn call(&self, method: Method, path: &str, body: &Value) -> anyhow::Result<(StatusCode, Value)> {
+    pub(super) async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> anyhow::Result<(StatusCode, Value)> {
         let (status, answer) = self.ask(method, path, body).await?;
         let answer = if status == StatusCode::NOT_FOUND {
             serde_json::from_slice(&answer).unwrap_or_default()
@@ -66,14 +81,25 @@ impl Agent {
         Ok(String::from_utf8_lossy(&answer).into_owned())
     }
 
-    async fn ask(&self, method: Method, path: &str, body: &Value) -> anyhow::Result<(StatusCode, Bytes)> {
+    async fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> anyhow::Result<(StatusCode, Bytes)> {
         let read = |file: &PathBuf| {
-            std::fs::read_to_string(file).with_context(|| format!("{} cannot be read", file.display()))
+            std::fs::read_to_string(file)
+                .with_context(|| format!("{} cannot be read", file.display()))
         };
         let named = self.token_file.as_ref().map(read).transpose()?;
         if named.is_some() && !host::has(self.admin.ip().to_canonical()) {
             static SAID: Once = Once::new();
-            SAID.call_once(|| complain(&format!("the admin token goes to {} unencrypted", self.admin.ip())));
+            SAID.call_once(|| {
+                complain(&format!(
+                    "the admin token goes to {} unencrypted",
+                    self.admin.ip()
+                ))
+            });
         }
         let mut answer = self.send(&method, path, body, named.as_deref()).await?;
         if answer.headers().contains_key(WWW_AUTHENTICATE)
@@ -100,18 +126,32 @@ impl Agent {
         token: Option<&str>,
     ) -> anyhow::Result<Response<Bytes>> {
         let stream = TcpStream::connect(self.admin).await;
-        let stream = stream.with_context(|| format!("no agent answers at {} (--admin)", self.admin))?;
-        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
+        let stream =
+            stream.with_context(|| format!("no agent answers at {} (--admin)", self.admin))?;
+        let body = if body.is_null() {
+            Bytes::new()
+        } else {
+            body.to_string().into()
+        };
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method.clone();
         *request.uri_mut() = path.parse()?;
-        request.headers_mut().insert(HOST, self.admin.to_string().parse()?);
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        request
+            .headers_mut()
+            .insert(HOST, self.admin.to_string().parse()?);
+        request
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Some(token) = token {
-            request.headers_mut().insert(AUTHORIZATION, format!("Bearer {}", token.trim()).parse()?);
+            request
+                .headers_mut()
+                .insert(AUTHORIZATION, format!("Bearer {}", token.trim()).parse()?);
         }
         let (head, body) = send(stream, request).await?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|error| anyhow::anyhow!(error))?;
+        let body = Limited::new(body, ANSWER_BYTES_MAX)
+            .collect()
+            .await
+            .map_err(|error| anyhow::anyhow!(error))?;
         Ok(Response::from_parts(head, body.to_bytes()))
     }
 }

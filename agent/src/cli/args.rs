@@ -184,9 +184,9 @@ fn host(text: &str) -> Result<HostPattern, &'static str> {
 fn demo_size(text: &str) -> Result<u64, String> {
     match scalar::size(text)? {
         0 => Err("an image has some bytes".to_owned()),
-        bytes if bytes < DEMO_BYTES_MIN && text.parse() == Ok(bytes) => {
-            Err(format!("'{text}' is {text} bytes: {text}MiB, or {text}B if that is meant"))
-        }
+        bytes if bytes < DEMO_BYTES_MIN && text.parse() == Ok(bytes) => Err(format!(
+            "'{text}' is {text} bytes: {text}MiB, or {text}B if that is meant"
+        )),
         bytes => Ok(bytes),
     }
 }
@@ -208,19 +208,36 @@ mod tests {
 
     #[test]
     fn commands_are_parsed() {
-        for (line, path) in [("darter agent --config a.yaml", "a.yaml"), ("darter agent", "/etc/darter/config.yaml")] {
-            let Command::Agent(agent) = parse(line).unwrap() else { panic!() };
+        for (line, path) in [
+            ("darter agent --config a.yaml", "a.yaml"),
+            ("darter agent", "/etc/darter/config.yaml"),
+        ] {
+            let Command::Agent(agent) = parse(line).unwrap() else {
+                panic!()
+            };
             assert_eq!(agent.config, PathBuf::from(path), "{line}");
         }
-        let Command::Demo(demo) = parse("darter demo").unwrap() else { panic!() };
+        let Command::Demo(demo) = parse("darter demo").unwrap() else {
+            panic!()
+        };
         assert_eq!((demo.agents, demo.size_bytes, demo.json), (3, None, false));
-        let Command::Demo(demo) = parse("darter demo --agents 5 --size 10MiB --json").unwrap() else { panic!() };
-        assert_eq!((demo.agents, demo.size_bytes, demo.json), (5, Some(10 << 20), true));
+        let Command::Demo(demo) = parse("darter demo --agents 5 --size 10MiB --json").unwrap()
+        else {
+            panic!()
+        };
+        assert_eq!(
+            (demo.agents, demo.size_bytes, demo.json),
+            (5, Some(10 << 20), true)
+        );
         for (size, bytes) in [("20B", 20), ("20Mi", 20 << 20), ("10485760", 10 << 20)] {
-            let Command::Demo(demo) = parse(&format!("darter demo --size {size}")).unwrap() else { panic!() };
+            let Command::Demo(demo) = parse(&format!("darter demo --size {size}")).unwrap() else {
+                panic!()
+            };
             assert_eq!(demo.size_bytes, Some(bytes), "{size}");
         }
-        let Command::GenCa(ca) = parse("darter gen-ca --out d --hosts a.org,*.b.org,10.0.0.1:5000").unwrap() else {
+        let Command::GenCa(ca) =
+            parse("darter gen-ca --out d --hosts a.org,*.b.org,10.0.0.1:5000").unwrap()
+        else {
             panic!()
         };
         assert_eq!((ca.days, ca.overwrite, ca.hosts.len()), (3650, false, 3));
@@ -230,24 +247,69 @@ mod tests {
         for (line, path, expected) in [
             ("darter config check f.yaml", "f.yaml", (false, false)),
             ("darter config check", CONFIG_FILE, (false, false)),
-            ("darter config check --offline f.yaml", "f.yaml", (true, false)),
+            (
+                "darter config check --offline f.yaml",
+                "f.yaml",
+                (true, false),
+            ),
             ("darter config check --show", CONFIG_FILE, (false, true)),
         ] {
-            let Command::Config { command: ConfigCommand::Check { file, offline, show } } = parse(line).unwrap() else {
+            let Command::Config {
+                command:
+                    ConfigCommand::Check {
+                        file,
+                        offline,
+                        show,
+                    },
+            } = parse(line).unwrap()
+            else {
                 panic!()
             };
-            assert_eq!((file, (offline, show)), (PathBuf::from(path), expected), "{line}");
+            assert_eq!(
+                (file, (offline, show)),
+                (PathBuf::from(path), expected),
+                "{line}"
+            );
         }
-        let hosts = ["darter", "gen-ca", "--out", "d", "--hosts", "a.org, *.b.org ,10.0.0.1"];
-        let Command::GenCa(ca) = Args::try_parse_from(hosts).unwrap().command else { panic!() };
-        assert_eq!(ca.hosts.iter().map(ToString::to_string).collect::<Vec<_>>(), ["a.org", "*.b.org", "10.0.0.1"]);
-        let import = parse("darter config import d.yml --output c.yaml").unwrap();
-        let Command::Config { command: ConfigCommand::Import { file, output, overwrite, offline } } = import else {
+        let hosts = [
+            "darter",
+            "gen-ca",
+            "--out",
+            "d",
+            "--hosts",
+            "a.org, *.b.org ,10.0.0.1",
+        ];
+        let Command::GenCa(ca) = Args::try_parse_from(hosts).unwrap().command else {
             panic!()
         };
-        assert_eq!((file, output), (PathBuf::from("d.yml"), Some(PathBuf::from("c.yaml"))));
+        assert_eq!(
+            ca.hosts.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            ["a.org", "*.b.org", "10.0.0.1"]
+        );
+        let import = parse("darter config import d.yml --output c.yaml").unwrap();
+        let Command::Config {
+            command:
+                ConfigCommand::Import {
+                    file,
+                    output,
+                    overwrite,
+                    offline,
+                },
+        } = import
+        else {
+            panic!()
+        };
+        assert_eq!(
+            (file, output),
+            (PathBuf::from("d.yml"), Some(PathBuf::from("c.yaml")))
+        );
         assert!(!overwrite && !offline);
-        assert!(matches!(parse("darter config default").unwrap(), Command::Config { command: ConfigCommand::Default }));
+        assert!(matches!(
+            parse("darter config default").unwrap(),
+            Command::Config {
+                command: ConfigCommand::Default
+            }
+        ));
     }
 
     #[test]
@@ -274,7 +336,11 @@ mod tests {
             "darter config import f.yml --overwrite",
             "darter pod chown root /var/lib/darter",
         ] {
-            assert_eq!(parse(line).unwrap_err().exit_code(), i32::from(crate::cli::EXIT_USAGE), "{line}");
+            assert_eq!(
+                parse(line).unwrap_err().exit_code(),
+                i32::from(crate::cli::EXIT_USAGE),
+                "{line}"
+            );
         }
     }
 }

@@ -16,11 +16,18 @@ const OK: &str = "OK";
 pub fn run(command: &ConfigCommand) -> ExitCode {
     match command {
         ConfigCommand::Default => print(defaults::yaml().trim_end()),
-        ConfigCommand::Check { file, offline: true, .. } => check_offline(file),
+        ConfigCommand::Check {
+            file,
+            offline: true,
+            ..
+        } => check_offline(file),
         ConfigCommand::Check { file, show, .. } => check(file, *show),
-        ConfigCommand::Import { file, output, overwrite, offline } => {
-            import(file, output.as_deref(), *overwrite, *offline)
-        }
+        ConfigCommand::Import {
+            file,
+            output,
+            overwrite,
+            offline,
+        } => import(file, output.as_deref(), *overwrite, *offline),
     }
 }
 
@@ -46,7 +53,9 @@ fn check_offline(file: &Path) -> ExitCode {
 
 /// A configuration without problems.
 fn accept(warnings: &[String], said: &str) -> ExitCode {
-    warnings.iter().for_each(|warning| complain(&format!("warning: {warning}")));
+    warnings
+        .iter()
+        .for_each(|warning| complain(&format!("warning: {warning}")));
     print(said)
 }
 
@@ -58,7 +67,9 @@ fn import(from: &Path, output: Option<&Path>, overwrite: bool, offline: bool) ->
         Err(problems) => return refuse(&problems.to_string()),
     };
     complain(&imported.notes.to_string());
-    let Some(output) = output else { return print(imported.yaml.trim_end()) };
+    let Some(output) = output else {
+        return print(imported.yaml.trim_end());
+    };
     match file::create(output, &imported.yaml, file::PUBLIC_MODE, overwrite) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&format!("{error:#}")),
@@ -67,8 +78,12 @@ fn import(from: &Path, output: Option<&Path>, overwrite: bool, offline: bool) ->
 
 /// The environment. A variable that is not UTF-8 is none of ours, or a problem when its name is.
 pub fn variables() -> impl Iterator<Item = (String, String)> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())))
+    std::env::vars_os().filter_map(|(name, value)| {
+        Some((
+            name.into_string().ok()?,
+            value.to_string_lossy().into_owned(),
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -84,30 +99,69 @@ mod tests {
             std::fs::write(file.path(), text).unwrap();
             format!("{:?}", check(file.path(), false))
         };
-        assert_eq!(check("verify: streaming"), format!("{:?}", ExitCode::SUCCESS));
+        assert_eq!(
+            check("verify: streaming"),
+            format!("{:?}", ExitCode::SUCCESS)
+        );
         assert_eq!(check("verify: never"), format!("{:?}", ExitCode::from(2)));
-        assert_eq!(check("secret_file: /nowhere"), format!("{:?}", ExitCode::from(2)));
-        assert_eq!(format!("{:?}", check_offline(file.path())), format!("{:?}", ExitCode::SUCCESS));
-        assert_eq!(format!("{:?}", super::check(Path::new("/nowhere"), false)), format!("{:?}", ExitCode::from(2)));
+        assert_eq!(
+            check("secret_file: /nowhere"),
+            format!("{:?}", ExitCode::from(2))
+        );
+        assert_eq!(
+            format!("{:?}", check_offline(file.path())),
+            format!("{:?}", ExitCode::SUCCESS)
+        );
+        assert_eq!(
+            format!("{:?}", super::check(Path::new("/nowhere"), false)),
+            format!("{:?}", ExitCode::from(2))
+        );
     }
 
     #[test]
     fn an_import_is_accepted_and_replaces_nothing_unasked() {
         let folder = tempfile::tempdir().unwrap();
-        let (from, output) = (folder.path().join("dfdaemon.yml"), folder.path().join("config.yaml"));
-        std::fs::write(&from, "proxies: [{regx: 'blobs/sha256.*'}]\nratelimit: 100M\n").unwrap();
-        let import = |overwrite| format!("{:?}", super::import(&from, Some(&output), overwrite, false));
+        let (from, output) = (
+            folder.path().join("dfdaemon.yml"),
+            folder.path().join("config.yaml"),
+        );
+        std::fs::write(
+            &from,
+            "proxies: [{regx: 'blobs/sha256.*'}]\nratelimit: 100M\n",
+        )
+        .unwrap();
+        let import = |overwrite| {
+            format!(
+                "{:?}",
+                super::import(&from, Some(&output), overwrite, false)
+            )
+        };
         let code = |code: u8| format!("{:?}", ExitCode::from(code));
         assert_eq!(import(false), code(0));
         assert_eq!(format!("{:?}", super::check(&output, false)), code(0));
         std::fs::write(&output, "mine").unwrap();
-        assert_eq!((import(false), std::fs::read_to_string(&output).unwrap()), (code(1), "mine".to_owned()));
+        assert_eq!(
+            (import(false), std::fs::read_to_string(&output).unwrap()),
+            (code(1), "mine".to_owned())
+        );
         assert_eq!(import(true), code(0));
-        assert!(std::fs::read_to_string(&output).unwrap().contains("blobs/sha256.*"));
+        assert!(
+            std::fs::read_to_string(&output)
+                .unwrap()
+                .contains("blobs/sha256.*")
+        );
         std::fs::remove_file(&output).unwrap();
-        for refused in ["proxies: [{regx: '('}]\n", "scheduler: {}\nproxy: {registryMirror: {}}\n", ""] {
+        for refused in [
+            "proxies: [{regx: '('}]\n",
+            "scheduler: {}\nproxy: {registryMirror: {}}\n",
+            "",
+        ] {
             std::fs::write(&from, refused).unwrap();
-            assert_eq!((import(true), output.exists()), (code(2), false), "{refused}");
+            assert_eq!(
+                (import(true), output.exists()),
+                (code(2), false),
+                "{refused}"
+            );
         }
     }
 }

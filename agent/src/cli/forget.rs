@@ -24,13 +24,26 @@ pub struct ForgetArgs {
 /// If the image has no tag, or the agent cannot be asked.
 pub async fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
     let name = preheat::full_name(&args.image);
-    let name =
-        name.with_context(|| format!("'{}' is no image with a tag; what a digest means never changes", args.image))?;
-    let (status, _) = args.agent.call(Method::DELETE, &format!("/api/v1/tags/{name}"), &Value::Null).await?;
+    let name = name.with_context(|| {
+        format!(
+            "'{}' is no image with a tag; what a digest means never changes",
+            args.image
+        )
+    })?;
+    let (status, _) = args
+        .agent
+        .call(
+            Method::DELETE,
+            &format!("/api/v1/tags/{name}"),
+            &Value::Null,
+        )
+        .await?;
     if !status.is_success() {
         bail!("the agent does not forget {name}: {status}");
     }
     // It is done, whether or not somebody reads that.
-    let _ = print(&format!("{name} is forgotten: the next who pulls it has the registry asked"));
+    let _ = print(&format!(
+        "{name} is forgotten: the next who pulls it has the registry asked"
+    ));
     Ok(())
 }

@@ -29,22 +29,43 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
     let agent = &args.list.agent;
     let listing = agent.get("/api/v1/images").await?;
     let mut images = listing["images"].as_array().into_iter().flatten();
-    let silent: Vec<_> =
-        listing["silent"].as_array().into_iter().flatten().filter_map(Value::as_str).map(plain).collect();
+    let silent: Vec<_> = listing["silent"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(plain)
+        .collect();
     if let Some(image) = &args.release {
-        let name =
-            preheat::image_name(image).with_context(|| format!("'{image}' is not the name of an image"))?.to_string();
+        let name = preheat::image_name(image)
+            .with_context(|| format!("'{image}' is not the name of an image"))?
+            .to_string();
         let is_kept = images.any(|image| image["name"] == name && image["kept"] != 0);
-        ensure!(is_kept || !silent.is_empty(), "no node keeps {name}; `darter images` lists the kept images");
-        let (status, _) = agent.call(Method::DELETE, &format!("/api/v1/kept/{name}"), &Value::Null).await?;
-        ensure!(status.is_success(), "the agent did not release {name}: {status}");
+        ensure!(
+            is_kept || !silent.is_empty(),
+            "no node keeps {name}; `darter images` lists the kept images"
+        );
+        let (status, _) = agent
+            .call(
+                Method::DELETE,
+                &format!("/api/v1/kept/{name}"),
+                &Value::Null,
+            )
+            .await?;
+        ensure!(
+            status.is_success(),
+            "the agent did not release {name}: {status}"
+        );
         return Ok(print(&format!("{name} is no longer kept")));
     }
     if args.list.json {
         return Ok(print(&plain_json(&listing)));
     }
     if !silent.is_empty() {
-        complain(&format!("these members did not answer, or run an earlier release: {}", named(silent)));
+        complain(&format!(
+            "these members did not answer, or run an earlier release: {}",
+            named(silent)
+        ));
     }
     let row = |image: &Value| {
         let number = |key: &str| image[key].as_u64().unwrap_or(0);
@@ -57,5 +78,11 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
             number("kept").to_string(),
         ]
     };
-    Ok(print(table(["IMAGE", "DIGEST", "SIZE", "NODES", "KEPT ON"], images.map(row)).trim_end()))
+    Ok(print(
+        table(
+            ["IMAGE", "DIGEST", "SIZE", "NODES", "KEPT ON"],
+            images.map(row),
+        )
+        .trim_end(),
+    ))
 }

@@ -13,8 +13,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use darter_config::{HostPattern, host};
 use rcgen::{
-    BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType, GeneralSubtree, IsCa, KeyPair,
-    KeyUsagePurpose, NameConstraints, PKCS_ECDSA_P256_SHA256,
+    BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType, GeneralSubtree,
+    IsCa, KeyPair, KeyUsagePurpose, NameConstraints, PKCS_ECDSA_P256_SHA256,
 };
 
 use super::args::GenCaArgs;
@@ -42,12 +42,17 @@ const KEY_MODE: u32 = 0o600;
 /// certificate may be left where one was to be.
 pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
     let (cert, key) = (args.out.join(CERT_FILE), args.out.join(KEY_FILE));
-    fs::create_dir_all(&args.out).with_context(|| format!("cannot write {}", args.out.display()))?;
+    fs::create_dir_all(&args.out)
+        .with_context(|| format!("cannot write {}", args.out.display()))?;
     if !args.overwrite
-        && let Some(there) = [&cert, &key].into_iter().find(|path| path.symlink_metadata().is_ok())
+        && let Some(there) = [&cert, &key]
+            .into_iter()
+            .find(|path| path.symlink_metadata().is_ok())
     {
         let there = there.display();
-        bail!("{there} exists already; --overwrite replaces it, and what it signed is worthless then");
+        bail!(
+            "{there} exists already; --overwrite replaces it, and what it signed is worthless then"
+        );
     }
     let authority = authority(&args.hosts, args.days, &host::name(), SystemTime::now());
     let (cert_pem, key_pem) = authority.context("cannot make the certificate")?;
@@ -64,12 +69,19 @@ pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
 /// If the system gives no random bytes.
 pub fn secret() -> anyhow::Result<String> {
     let mut bytes = [0; SECRET_BYTES];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| anyhow!("the system gives no random bytes"))?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| anyhow!("the system gives no random bytes"))?;
     Ok(STANDARD.encode(bytes))
 }
 
 /// A CA for `hosts` on `node`, certificate and key in PEM.
-fn authority(hosts: &[HostPattern], days: u32, node: &str, now: SystemTime) -> Result<(String, String), rcgen::Error> {
+fn authority(
+    hosts: &[HostPattern],
+    days: u32,
+    node: &str,
+    now: SystemTime,
+) -> Result<(String, String), rcgen::Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -78,7 +90,9 @@ fn authority(hosts: &[HostPattern], days: u32, node: &str, now: SystemTime) -> R
     params.not_after = epoch + now + Duration::from_secs(u64::from(days) * 24 * 60 * 60);
     params.distinguished_name = DistinguishedName::new();
     // The node's name tells the CAs of a cluster apart in a trust store.
-    params.distinguished_name.push(DnType::CommonName, format!("darter CA of {node}"));
+    params
+        .distinguished_name
+        .push(DnType::CommonName, format!("darter CA of {node}"));
     // Leaves only: an intermediate under it could be handed around.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -99,7 +113,10 @@ fn constraints(hosts: &[HostPattern]) -> NameConstraints {
         let subtree = match host.parse::<IpAddr>() {
             Ok(ip) => {
                 addresses = true;
-                GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(ip, if ip.is_ipv4() { 32 } else { 128 }))
+                GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(
+                    ip,
+                    if ip.is_ipv4() { 32 } else { 128 },
+                ))
             }
             Err(_) => {
                 names = true;
@@ -116,11 +133,19 @@ fn constraints(hosts: &[HostPattern]) -> NameConstraints {
         excluded.push(GeneralSubtree::DnsName(String::new()));
     }
     if !addresses {
-        for all in [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)] {
-            excluded.push(GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(all, 0)));
+        for all in [
+            IpAddr::from(Ipv4Addr::UNSPECIFIED),
+            IpAddr::from(Ipv6Addr::UNSPECIFIED),
+        ] {
+            excluded.push(GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(
+                all, 0,
+            )));
         }
     }
-    NameConstraints { permitted_subtrees: permitted, excluded_subtrees: excluded }
+    NameConstraints {
+        permitted_subtrees: permitted,
+        excluded_subtrees: excluded,
+    }
 }
 
 #[cfg(test)]

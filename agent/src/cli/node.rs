@@ -50,7 +50,14 @@ struct Wanted {
 impl Wanted {
     /// A file that only the agent needs.
     fn own(path: impl Into<PathBuf>, text: String) -> Self {
-        Self { path: path.into(), text, merged: false, link: false, mode: file::PUBLIC_MODE, changed: false }
+        Self {
+            path: path.into(),
+            text,
+            merged: false,
+            link: false,
+            mode: file::PUBLIC_MODE,
+            changed: false,
+        }
     }
 
     /// A link to another path of the host.
@@ -58,12 +65,19 @@ impl Wanted {
         // Relative, so that it holds below another root as well.
         let up = path.components().skip(2).map(|_| "../").collect::<String>();
         let to = format!("{up}{}", to.display().to_string().trim_start_matches('/'));
-        Self { link: true, ..Self::own(path, to) }
+        Self {
+            link: true,
+            ..Self::own(path, to)
+        }
     }
 
     /// A file that others have a part in, which `text` keeps.
     fn merged(path: impl Into<PathBuf>, text: String, mode: u32) -> Self {
-        Self { merged: true, mode, ..Self::own(path, text) }
+        Self {
+            merged: true,
+            mode,
+            ..Self::own(path, text)
+        }
     }
 }
 
@@ -91,7 +105,12 @@ impl<'a> Setup<'a> {
     fn new(args: &'a NodeConfigureArgs, config: Config) -> anyhow::Result<Self> {
         let root = Root::new(&args.root);
         let registries = registries(args, &root, &config)?;
-        Ok(Self { args, root, config, registries })
+        Ok(Self {
+            args,
+            root,
+            config,
+            registries,
+        })
     }
 
     fn proxy(&self) -> SocketAddr {
@@ -100,11 +119,23 @@ impl<'a> Setup<'a> {
 
     /// The certificate that the agent serves TLS with, if it does.
     fn tls_cert(&self) -> Option<&Path> {
-        self.config.proxy.tls.as_ref().map(|identity| identity.cert_file.as_path())
+        self.config
+            .proxy
+            .tls
+            .as_ref()
+            .map(|identity| identity.cert_file.as_path())
     }
 
     fn url(&self) -> String {
-        format!("{}://{}", if self.tls_cert().is_some() { "https" } else { "http" }, self.proxy())
+        format!(
+            "{}://{}",
+            if self.tls_cert().is_some() {
+                "https"
+            } else {
+                "http"
+            },
+            self.proxy()
+        )
     }
 }
 
@@ -125,7 +156,12 @@ fn local(listen: SocketAddr) -> SocketAddr {
 pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     if args.undo {
         let root = Root::new(&args.root);
-        return report(&root, args.runtime, &record::undo(&root, args.runtime)?, None);
+        return report(
+            &root,
+            args.runtime,
+            &record::undo(&root, args.runtime)?,
+            None,
+        );
     }
     let config = Config::load(&args.config, super::config::variables())
         .map_err(|problems| anyhow!("the agent's configuration cannot be used\n{problems}"))?;
@@ -136,12 +172,17 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     let (mut plan, mut record) = prepare(&mut setup)?;
     let changes = plan.files.iter().any(|file| file.changed);
     if changes && args.force {
-        complain("WARNING: --force: not tried whether the agent delivers; if it does not, pulls may fail");
+        complain(
+            "WARNING: --force: not tried whether the agent delivers; if it does not, pulls may fail",
+        );
     } else if changes || args.probe.is_some() {
         let others = probe::run(&setup).await;
-        let others = others.context("the probe failed, so nothing was written (--force writes all the same)")?;
+        let others = others
+            .context("the probe failed, so nothing was written (--force writes all the same)")?;
         if !others.is_empty() {
-            setup.registries.retain(|host| !others.iter().any(|(other, _)| other == host));
+            setup
+                .registries
+                .retain(|host| !others.iter().any(|(other, _)| other == host));
             (plan, record) = prepare(&mut setup)?;
             plan.notes.extend(others.into_iter().map(|(_, why)| why));
         }
@@ -155,7 +196,9 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
 /// What a runtime needs, compared with what is there. Registries that are left out are no longer among those that are meant.
 fn prepare(setup: &mut Setup<'_>) -> anyhow::Result<(Plan, Record)> {
     let mut plan = plan(setup)?;
-    setup.registries.retain(|host| !plan.left_out.contains(host));
+    setup
+        .registries
+        .retain(|host| !plan.left_out.contains(host));
     let mut record = Record::load(&setup.root, setup.args.runtime)?;
     record.compare(&setup.root, &mut plan.files)?;
     Ok((plan, record))
@@ -165,7 +208,11 @@ fn prepare(setup: &mut Setup<'_>) -> anyhow::Result<(Plan, Record)> {
 fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     let args = setup.args;
     for (option, given, runtime) in [
-        ("--containerd", args.containerd.is_some(), Runtime::Containerd),
+        (
+            "--containerd",
+            args.containerd.is_some(),
+            Runtime::Containerd,
+        ),
         ("--no-proxy", !args.no_proxy.is_empty(), Runtime::Docker),
     ] {
         if given && args.runtime != runtime {
@@ -180,7 +227,12 @@ fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
 }
 
 /// Says what became of each file, and what is left to do: `effect`, or what is usual.
-fn report(root: &Root, runtime: Runtime, done: &[(PathBuf, &str)], effect: Option<String>) -> anyhow::Result<()> {
+fn report(
+    root: &Root,
+    runtime: Runtime,
+    done: &[(PathBuf, &str)],
+    effect: Option<String>,
+) -> anyhow::Result<()> {
     for (path, done) in done {
         let _ = print(&format!("{done} {}", path.display()));
     }
@@ -196,32 +248,66 @@ fn report(root: &Root, runtime: Runtime, done: &[(PathBuf, &str)], effect: Optio
 }
 
 /// The registries that are meant: those asked for, or those of the agent's configuration; without repetition.
-fn registries(args: &NodeConfigureArgs, root: &Root, config: &Config) -> anyhow::Result<Vec<HostPort>> {
-    let mirrored = || config.registry_mirror.remote.as_ref()?.authority()?.as_str().parse::<HostPort>().ok();
-    let named = config.hijack.hosts.iter().filter(|pattern| !pattern.below).map(|pattern| pattern.host.clone());
+fn registries(
+    args: &NodeConfigureArgs,
+    root: &Root,
+    config: &Config,
+) -> anyhow::Result<Vec<HostPort>> {
+    let mirrored = || {
+        config
+            .registry_mirror
+            .remote
+            .as_ref()?
+            .authority()?
+            .as_str()
+            .parse::<HostPort>()
+            .ok()
+    };
+    let named = config
+        .hijack
+        .hosts
+        .iter()
+        .filter(|pattern| !pattern.below)
+        .map(|pattern| pattern.host.clone());
     let found: Vec<HostPort> = match (args.registries.as_slice(), args.runtime) {
         ([], Runtime::Docker) => {
             let plain = docker::plain(root, config, &args.no_proxy)?;
-            named.chain(plain.iter().filter_map(|it| it.parse().ok())).collect()
+            named
+                .chain(plain.iter().filter_map(|it| it.parse().ok()))
+                .collect()
         }
-        ([], Runtime::Crio) => crio::mirrors(config).into_iter().map(|mirror| mirror.registry).collect(),
+        ([], Runtime::Crio) => crio::mirrors(config)
+            .into_iter()
+            .map(|mirror| mirror.registry)
+            .collect(),
         ([], Runtime::Containerd) => {
             // The hub is the default, which is no word of somebody who wants it asked through the agent.
             let mirrored = mirrored().filter(|_| config.is_given("registry_mirror.remote"));
-            config.registries.keys().cloned().chain(named).chain(mirrored).collect()
+            config
+                .registries
+                .keys()
+                .cloned()
+                .chain(named)
+                .chain(mirrored)
+                .collect()
         }
         (given, _) => given.to_vec(),
     };
     let mut seen = BTreeSet::new();
-    let found: Vec<_> = found.into_iter().filter(|host| seen.insert(reference(host))).collect();
+    let found: Vec<_> = found
+        .into_iter()
+        .filter(|host| seen.insert(reference(host)))
+        .collect();
     if found.is_empty() {
         let named: Vec<_> = config.registries.keys().cloned().collect();
         if args.runtime == Runtime::Crio && !named.is_empty() {
             bail!(crio::unmirrored(config, &named));
         }
         bail!(match args.runtime {
-            Runtime::Containerd => "the agent's configuration names no registry: --registry names one",
-            Runtime::Docker => "hijack.hosts in the agent's configuration names no registry: docker needs it there",
+            Runtime::Containerd =>
+                "the agent's configuration names no registry: --registry names one",
+            Runtime::Docker =>
+                "hijack.hosts in the agent's configuration names no registry: docker needs it there",
             Runtime::Crio => {
                 "CRI-O and podman do not say which registry they mean: set registry_mirror.remote in the agent's configuration \
                  to it, and registry_mirror.listeners for others"
@@ -242,13 +328,21 @@ fn reference(host: &HostPort) -> String {
 
 /// Whether two names mean the same registry.
 fn same_registry(a: &HostPort, b: &HostPort) -> bool {
-    let name = |host: &HostPort| reference(&HostPort { port: host.port.filter(|port| *port != 443), ..host.clone() });
+    let name = |host: &HostPort| {
+        reference(&HostPort {
+            port: host.port.filter(|port| *port != 443),
+            ..host.clone()
+        })
+    };
     name(a) == name(b)
 }
 
 /// The URL of a registry.
 fn server(host: &HostPort, config: &Config) -> String {
-    let plain = config.registries.get(host).is_some_and(|registry| registry.insecure_http);
+    let plain = config
+        .registries
+        .get(host)
+        .is_some_and(|registry| registry.insecure_http);
     let name = match reference(host) {
         name if name == HUB[0] => HUB[1].to_owned(),
         name => name,
@@ -263,5 +357,7 @@ fn certificate(path: &Path) -> anyhow::Result<String> {
 
 /// A TOML document; nothing is an empty one.
 fn toml(path: &Path, text: Option<&str>) -> anyhow::Result<toml_edit::DocumentMut> {
-    text.unwrap_or_default().parse().with_context(|| format!("{} is not TOML, so it is left alone", path.display()))
+    text.unwrap_or_default()
+        .parse()
+        .with_context(|| format!("{} is not TOML, so it is left alone", path.display()))
 }

@@ -58,7 +58,10 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
     match command {
         PodCommand::Chown { owner, directory } => {
             if let Err(error) = chown(*owner, directory) {
-                complain(&format!("{}: {error}; the agent may have to do without a cache", directory.display()));
+                complain(&format!(
+                    "{}: {error}; the agent may have to do without a cache",
+                    directory.display()
+                ));
             }
         }
         PodCommand::Containerd(args) => containerd::run(args),
@@ -80,7 +83,9 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
 }
 
 fn owner(text: &str) -> Result<(u32, u32), String> {
-    let numbers = text.split_once(':').and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
+    let numbers = text
+        .split_once(':')
+        .and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
     numbers.ok_or_else(|| "two numbers are wanted, as in 65532:65532".to_owned())
 }
 

@@ -25,7 +25,11 @@ const LOOK: Duration = Duration::from_millis(500);
 const TUNNEL: u16 = 15004;
 
 /// Docker's name for its hub, the host that serves it, and what its clients call it in their credentials.
-const HUB: (&str, &str, &str) = ("docker.io", "registry-1.docker.io", "https://index.docker.io/v1/");
+const HUB: (&str, &str, &str) = (
+    "docker.io",
+    "registry-1.docker.io",
+    "https://index.docker.io/v1/",
+);
 
 /// Arguments of `darter preheat`.
 #[derive(Clone, Debug, clap::Args)]
@@ -68,16 +72,26 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         json!({"type": "file", "url": args.what})
     } else if args.what.starts_with(model::SCHEME) {
         args.what.parse::<Model>().map_err(anyhow::Error::msg)?;
-        let token = std::env::var("HF_TOKEN").ok().filter(|token| !token.is_empty());
+        let token = std::env::var("HF_TOKEN")
+            .ok()
+            .filter(|token| !token.is_empty());
         secrets.extend(token.is_some().then_some("the token in HF_TOKEN"));
-        let headers: BTreeMap<&str, String> =
-            token.map(|token| ("Authorization", format!("Bearer {token}"))).into_iter().collect();
+        let headers: BTreeMap<&str, String> = token
+            .map(|token| ("Authorization", format!("Bearer {token}")))
+            .into_iter()
+            .collect();
         json!({"type": "model", "url": args.what, "headers": headers})
     } else {
-        let image = image(&args.what).with_context(|| format!("'{}' is neither an image nor a URL", args.what))?;
+        let image = image(&args.what)
+            .with_context(|| format!("'{}' is neither an image nor a URL", args.what))?;
         let login = login(&image.logins);
-        secrets.extend(login.is_some().then_some("the password that docker has kept for the registry"));
-        let headers: BTreeMap<&str, String> = login.map(|it| ("Authorization", it)).into_iter().collect();
+        secrets.extend(
+            login
+                .is_some()
+                .then_some("the password that docker has kept for the registry"),
+        );
+        let headers: BTreeMap<&str, String> =
+            login.map(|it| ("Authorization", it)).into_iter().collect();
         json!({"type": "image", "url": image.url, "platform": args.platform, "headers": headers})
     };
     secrets.extend(args.agent.token_file.is_some().then_some("the admin token"));
@@ -95,21 +109,32 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     let (status, answer) = args.agent.call(Method::POST, "/preheats", &request).await?;
     let id = answer["ID"].as_str().filter(|_| status.is_success());
     let Some(id) = id else {
-        bail!("the agent refuses: {}", answer["message"].as_str().unwrap_or("it does not say why"))
+        bail!(
+            "the agent refuses: {}",
+            answer["message"].as_str().unwrap_or("it does not say why")
+        )
     };
     let bar = ProgressBar::new(0);
-    if let Ok(style) = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes} {bytes_per_sec}{msg}") {
+    if let Ok(style) =
+        ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes} {bytes_per_sec}{msg}")
+    {
         bar.set_style(style);
     }
     loop {
-        let (status, answer) = args.agent.call(Method::GET, &format!("/preheats/{id}"), &Value::Null).await?;
+        let (status, answer) = args
+            .agent
+            .call(Method::GET, &format!("/preheats/{id}"), &Value::Null)
+            .await?;
         if !status.is_success() {
-            bail!("the agent does not know of it any more: it was stopped, or the agent has started anew");
+            bail!(
+                "the agent does not know of it any more: it was stopped, or the agent has started anew"
+            );
         }
         let done = answer["done"].as_u64().unwrap_or(0);
         bar.set_length(answer["bytes"].as_u64().unwrap_or(0));
         bar.set_position(done);
-        let [nodes, nodes_done] = ["nodes", "nodesDone"].map(|name| answer[name].as_u64().unwrap_or(1));
+        let [nodes, nodes_done] =
+            ["nodes", "nodesDone"].map(|name| answer[name].as_u64().unwrap_or(1));
         if nodes > 1 {
             bar.set_message(format!(", {nodes_done} of {nodes} nodes have it"));
         }
@@ -117,10 +142,21 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             Some("RUNNING") => tokio::time::sleep(LOOK).await,
             Some("SUCCESS") => {
                 bar.finish_and_clear();
-                let whose = if nodes > 1 { format!("cache of {nodes} nodes") } else { "agent's cache".to_owned() };
-                let kept = args.keep.map(|copies| format!(", and kept on {copies} of the nodes")).unwrap_or_default();
+                let whose = if nodes > 1 {
+                    format!("cache of {nodes} nodes")
+                } else {
+                    "agent's cache".to_owned()
+                };
+                let kept = args
+                    .keep
+                    .map(|copies| format!(", and kept on {copies} of the nodes"))
+                    .unwrap_or_default();
                 // It is there, whether or not somebody reads that.
-                let _ = print(&format!("{} is in the {whose}{kept}: {}", args.what, Size(done)));
+                let _ = print(&format!(
+                    "{} is in the {whose}{kept}: {}",
+                    args.what,
+                    Size(done)
+                ));
                 return Ok(());
             }
             _ => {
@@ -147,7 +183,9 @@ fn stay_here(admin: SocketAddr, secrets: &[&str]) -> anyhow::Result<()> {
 /// Reads the name of an image as docker does.
 fn image(name: &str) -> Option<Image> {
     let (host, path) = match name.split_once('/') {
-        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path.to_owned()),
+        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => {
+            (host, path.to_owned())
+        }
         Some(_) => (HUB.0, name.to_owned()),
         None => (HUB.0, format!("library/{name}")),
     };
@@ -159,14 +197,23 @@ fn image(name: &str) -> Option<Image> {
     let plain = |text: &str| {
         !text.is_empty()
             && !text.ends_with('/')
-            && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._/:".contains(&b))
+            && text
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"-._/:".contains(&b))
     };
     if ![host, path, reference].into_iter().all(plain) {
         return None;
     }
-    let (served, login) = if host == HUB.0 { (HUB.1, HUB.2) } else { (host, host) };
+    let (served, login) = if host == HUB.0 {
+        (HUB.1, HUB.2)
+    } else {
+        (host, host)
+    };
     let logins = vec![login.to_owned(), format!("https://{host}")];
-    Some(Image { url: format!("https://{served}/v2/{path}/manifests/{reference}"), logins })
+    Some(Image {
+        url: format!("https://{served}/v2/{path}/manifests/{reference}"),
+        logins,
+    })
 }
 
 /// The name of an image with its registry and its tag; none if it is named by its digest, or is none.
@@ -186,8 +233,11 @@ pub(super) fn image_name(name: &str) -> Option<ImageName> {
 fn login(names: &[String]) -> Option<String> {
     let home = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
     let folder = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".docker")))?;
-    let kept: Value = serde_json::from_slice(&std::fs::read(folder.join("config.json")).ok()?).ok()?;
-    let auth = names.iter().find_map(|name| kept["auths"][name]["auth"].as_str())?;
+    let kept: Value =
+        serde_json::from_slice(&std::fs::read(folder.join("config.json")).ok()?).ok()?;
+    let auth = names
+        .iter()
+        .find_map(|name| kept["auths"][name]["auth"].as_str())?;
     Some(format!("Basic {auth}"))
 }
 
@@ -200,12 +250,30 @@ mod tests {
     fn images_are_named_as_docker_names_them() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         for (name, url) in [
-            ("alpine", "https://registry-1.docker.io/v2/library/alpine/manifests/latest".to_owned()),
-            ("grafana/grafana:12", "https://registry-1.docker.io/v2/grafana/grafana/manifests/12".to_owned()),
-            ("docker.io/library/a:1", "https://registry-1.docker.io/v2/library/a/manifests/1".to_owned()),
-            ("r.example:5000/a/b", "https://r.example:5000/v2/a/b/manifests/latest".to_owned()),
-            ("localhost/a:1", "https://localhost/v2/a/manifests/1".to_owned()),
-            (&format!("r.example/a:1@{digest}"), format!("https://r.example/v2/a/manifests/{digest}")),
+            (
+                "alpine",
+                "https://registry-1.docker.io/v2/library/alpine/manifests/latest".to_owned(),
+            ),
+            (
+                "grafana/grafana:12",
+                "https://registry-1.docker.io/v2/grafana/grafana/manifests/12".to_owned(),
+            ),
+            (
+                "docker.io/library/a:1",
+                "https://registry-1.docker.io/v2/library/a/manifests/1".to_owned(),
+            ),
+            (
+                "r.example:5000/a/b",
+                "https://r.example:5000/v2/a/b/manifests/latest".to_owned(),
+            ),
+            (
+                "localhost/a:1",
+                "https://localhost/v2/a/manifests/1".to_owned(),
+            ),
+            (
+                &format!("r.example/a:1@{digest}"),
+                format!("https://r.example/v2/a/manifests/{digest}"),
+            ),
         ] {
             assert_eq!(image(name).unwrap().url, url, "{name}");
         }
@@ -230,14 +298,33 @@ mod tests {
     fn no_secret_goes_to_another_host_unencrypted() {
         // An address for documentation. Nothing is sent there.
         let elsewhere = "192.0.2.1:15003".parse().unwrap();
-        let refused = stay_here(elsewhere, &["the password", "the admin token"]).unwrap_err().to_string();
-        assert!(refused.starts_with("the password and the admin token would go to 192.0.2.1 unencrypted"), "{refused}");
-        for way in ["--nodes", "ssh -N -L 15004:192.0.2.1:15003 192.0.2.1", "--unencrypted"] {
+        let refused = stay_here(elsewhere, &["the password", "the admin token"])
+            .unwrap_err()
+            .to_string();
+        assert!(
+            refused
+                .starts_with("the password and the admin token would go to 192.0.2.1 unencrypted"),
+            "{refused}"
+        );
+        for way in [
+            "--nodes",
+            "ssh -N -L 15004:192.0.2.1:15003 192.0.2.1",
+            "--unencrypted",
+        ] {
             assert!(refused.contains(way), "{refused}");
         }
         assert!(stay_here(elsewhere, &[]).is_ok());
-        for here in ["127.0.0.1:1", "127.9.9.9:1", "[::1]:1", "[::ffff:127.0.0.1]:1", "0.0.0.0:1"] {
-            assert!(stay_here(here.parse().unwrap(), &["the admin token"]).is_ok(), "{here}");
+        for here in [
+            "127.0.0.1:1",
+            "127.9.9.9:1",
+            "[::1]:1",
+            "[::ffff:127.0.0.1]:1",
+            "0.0.0.0:1",
+        ] {
+            assert!(
+                stay_here(here.parse().unwrap(), &["the admin token"]).is_ok(),
+                "{here}"
+            );
         }
     }
 }

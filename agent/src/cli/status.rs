@@ -56,11 +56,19 @@ pub struct ListArgs {
 pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     loop {
         let health = args.agent.text("/readyz?verbose").await?;
-        let (sources, pulls) = (args.agent.get("/api/v1/sources").await?, args.agent.get("/api/v1/pulls").await?);
+        let (sources, pulls) = (
+            args.agent.get("/api/v1/sources").await?,
+            args.agent.get("/api/v1/pulls").await?,
+        );
         let missed = missed(&args.agent).await;
         if args.watch {
             // Clears the screen. Who reads no more has seen what he wanted.
-            if terminal::write(&format!("\x1b[2J\x1b[H{}", overview(&health, &sources, &pulls, &missed))).is_err() {
+            if terminal::write(&format!(
+                "\x1b[2J\x1b[H{}",
+                overview(&health, &sources, &pulls, &missed)
+            ))
+            .is_err()
+            {
                 return Ok(ExitCode::SUCCESS);
             }
             tokio::time::sleep(WATCH).await;
@@ -72,7 +80,11 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
             print(overview(&health, &sources, &pulls, &missed).trim_end())
         };
         let is_amiss = checks(&health).any(|check| !check.well);
-        return Ok(if args.check && is_amiss { ExitCode::from(EXIT_FAILED) } else { printed });
+        return Ok(if args.check && is_amiss {
+            ExitCode::from(EXIT_FAILED)
+        } else {
+            printed
+        });
     }
 }
 
@@ -95,13 +107,22 @@ fn checks(health: &str) -> impl Iterator<Item = Check<'_>> {
             None => (false, line.strip_prefix("[-]")?),
         };
         let (name, says) = rest.split_once(' ')?;
-        Some(Check { name, well, says: if well { says.strip_prefix("ok: ").unwrap_or(says) } else { says } })
+        Some(Check {
+            name,
+            well,
+            says: if well {
+                says.strip_prefix("ok: ").unwrap_or(says)
+            } else {
+                says
+            },
+        })
     })
 }
 
 /// [`overview`] for programs.
 fn summary(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Value {
-    let checks = checks(health).map(|Check { name, well, says }| json!({"name": name, "well": well, "says": says}));
+    let checks = checks(health)
+        .map(|Check { name, well, says }| json!({"name": name, "well": well, "says": says}));
     json!({
         "checks": checks.collect::<Vec<_>>(),
         "from_members": from_members(sources),
@@ -114,7 +135,12 @@ fn summary(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Valu
 
 /// The bytes that members gave this node.
 fn from_members(sources: &Value) -> u64 {
-    sources["peers"].as_object().into_iter().flatten().filter_map(|(_, bytes)| bytes.as_u64()).sum()
+    sources["peers"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter_map(|(_, bytes)| bytes.as_u64())
+        .sum()
 }
 
 /// The members of the cluster, and what each gave this node.
@@ -122,15 +148,26 @@ fn from_members(sources: &Value) -> u64 {
 /// # Errors
 /// If the agent cannot be asked.
 pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
-    let (members, sources) = (args.agent.get("/api/v1/members").await?, args.agent.get("/api/v1/sources").await?);
+    let (members, sources) = (
+        args.agent.get("/api/v1/members").await?,
+        args.agent.get("/api/v1/sources").await?,
+    );
     if args.json {
         return Ok(print(&plain_json(&members)));
     }
     let row = |member: &Value| {
         let text = |key: &str| text(member, key).unwrap_or("-".into()).into_owned();
-        let given = member["peer"].as_str().and_then(|peer| sources["peers"][peer].as_u64());
-        let number = member["zone"].as_u64().filter(|zone| *zone > 0).map(|zone| zone.to_string());
-        let zone = self::text(member, "zone_name").map(Cow::into_owned).or(number).unwrap_or_else(|| "-".to_owned());
+        let given = member["peer"]
+            .as_str()
+            .and_then(|peer| sources["peers"][peer].as_u64());
+        let number = member["zone"]
+            .as_u64()
+            .filter(|zone| *zone > 0)
+            .map(|zone| zone.to_string());
+        let zone = self::text(member, "zone_name")
+            .map(Cow::into_owned)
+            .or(number)
+            .unwrap_or_else(|| "-".to_owned());
         [
             text("name"),
             text("state"),
@@ -141,7 +178,13 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
         ]
     };
     let rows = members.as_array().into_iter().flatten().map(row);
-    Ok(print(table(["NAME", "STATE", "GOSSIPS AT", "ROLE", "ZONE", "GAVE"], rows).trim_end()))
+    Ok(print(
+        table(
+            ["NAME", "STATE", "GOSSIPS AT", "ROLE", "ZONE", "GAVE"],
+            rows,
+        )
+        .trim_end(),
+    ))
 }
 
 /// What this node has, where that came from, and how many others are known to have it.
@@ -158,13 +201,39 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
         let (bytes, held) = (number("bytes"), number("held"));
         let share = held * 100 / bytes.max(1);
         let digest = text(task, "task").unwrap_or_default();
-        let came = [number("from_peers"), number("from_source")].map(|bytes| Size(bytes).to_string());
+        let came =
+            [number("from_peers"), number("from_source")].map(|bytes| Size(bytes).to_string());
         let [peers, source] = came;
-        let others = task["members"].as_object().map_or(0, serde_json::Map::len).to_string();
-        [short(&digest).to_owned(), Size(bytes).to_string(), format!("{share} %"), peers, source, others, name(task)]
+        let others = task["members"]
+            .as_object()
+            .map_or(0, serde_json::Map::len)
+            .to_string();
+        [
+            short(&digest).to_owned(),
+            Size(bytes).to_string(),
+            format!("{share} %"),
+            peers,
+            source,
+            others,
+            name(task),
+        ]
     };
     let rows = tasks.as_array().into_iter().flatten().map(row);
-    Ok(print(table(["TASK", "SIZE", "HERE", "FROM PEERS", "FROM SOURCE", "OTHERS", "NAME"], rows).trim_end()))
+    Ok(print(
+        table(
+            [
+                "TASK",
+                "SIZE",
+                "HERE",
+                "FROM PEERS",
+                "FROM SOURCE",
+                "OTHERS",
+                "NAME",
+            ],
+            rows,
+        )
+        .trim_end(),
+    ))
 }
 
 fn overview(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> String {
@@ -173,7 +242,11 @@ fn overview(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Str
         let _ = writeln!(text, "{}", plain(line));
     }
     let number = |key: &str| sources[key].as_u64().unwrap_or(0);
-    let (peers, registry, passed) = (from_members(sources), number("registry_bytes"), number("passed_bytes"));
+    let (peers, registry, passed) = (
+        from_members(sources),
+        number("registry_bytes"),
+        number("passed_bytes"),
+    );
     let spared = share(peers, peers + registry + passed);
     let (peers, registry) = (Size(peers), Size(registry));
     let _ = if passed > 0 {
@@ -183,7 +256,10 @@ fn overview(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Str
             "\nreceived {peers} from members, {registry} from registries, and {passed} past the swarm: {spared} % spared"
         )
     } else {
-        writeln!(text, "\nreceived {peers} from members and {registry} from registries: {spared} % spared")
+        writeln!(
+            text,
+            "\nreceived {peers} from members and {registry} from registries: {spared} % spared"
+        )
     };
     let pulls = pulls.as_array().into_iter().flatten().map(line);
     let missed = missed.as_array().into_iter().flatten().map(missed_line);
@@ -195,14 +271,24 @@ fn overview(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Str
 
 /// How many percent a part is. Neither some nor nearly all is said to be nothing, or all.
 fn share(part: u64, whole: u64) -> u64 {
-    if part == 0 || part == whole { part.min(1) * 100 } else { (part * 100 / whole).clamp(1, 99) }
+    if part == 0 || part == whole {
+        part.min(1) * 100
+    } else {
+        (part * 100 / whole).clamp(1, 99)
+    }
 }
 
 /// Requests of one host in a sentence.
 pub(super) fn missed_line(missed: &Value) -> String {
-    let (text, number) =
-        (|key: &str| text(missed, key).unwrap_or_default(), |key: &str| missed[key].as_u64().unwrap_or(0));
-    let requests = if number("requests") == 1 { "request" } else { "requests" };
+    let (text, number) = (
+        |key: &str| text(missed, key).unwrap_or_default(),
+        |key: &str| missed[key].as_u64().unwrap_or(0),
+    );
+    let requests = if number("requests") == 1 {
+        "request"
+    } else {
+        "requests"
+    };
     let became = if missed["passed"] == true {
         format!("came past the swarm with {}", Size(number("bytes")))
     } else {
@@ -224,7 +310,10 @@ pub(super) fn missed_line(missed: &Value) -> String {
 
 /// One pull in a sentence.
 pub(super) fn line(pull: &Value) -> String {
-    let (text, number) = (|key: &str| text(pull, key), |key: &str| pull[key].as_u64().unwrap_or(0));
+    let (text, number) = (
+        |key: &str| text(pull, key),
+        |key: &str| pull[key].as_u64().unwrap_or(0),
+    );
     let (peers, source) = (number("from_peers"), number("from_source"));
     let share = share(peers, peers + source);
     let mut line = format!(
@@ -235,7 +324,11 @@ pub(super) fn line(pull: &Value) -> String {
         Size(number("bytes")),
         number("ms") as f64 / 1000.0,
         number("peers"),
-        if number("peers") == 1 { "peer" } else { "peers" },
+        if number("peers") == 1 {
+            "peer"
+        } else {
+            "peers"
+        },
     );
     if let Some(reason) = text("reason") {
         let _ = write!(line, "; the registry was asked, since {reason}");
@@ -248,7 +341,9 @@ pub(super) fn line(pull: &Value) -> String {
 
 /// What a pull or a task is called, with no more of a digest than tells it from others.
 pub(super) fn name(of: &Value) -> String {
-    let name = text(of, "name").or_else(|| text(of, "what")).unwrap_or_default();
+    let name = text(of, "name")
+        .or_else(|| text(of, "what"))
+        .unwrap_or_default();
     match name.split_once('@') {
         Some((name, digest)) => format!("{name}@{}", short(digest)),
         None => name.into_owned(),
@@ -265,12 +360,21 @@ pub(super) fn short(task: &str) -> &str {
 }
 
 /// Columns as wide as they need to be.
-pub(super) fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned)).chain(rows).collect();
+pub(super) fn table<const N: usize>(
+    head: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned))
+        .chain(rows)
+        .collect();
     let mut text = String::new();
     for row in &rows {
         let cells = row.iter().enumerate().map(|(at, cell)| {
-            let width = rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+            let width = rows
+                .iter()
+                .map(|row| row[at].chars().count())
+                .max()
+                .unwrap_or(0);
             format!("{cell:width$}")
         });
         let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
@@ -284,10 +388,8 @@ mod tests {
 
     #[test]
     fn programs_get_what_people_see() {
-        let health =
-            "[+]proxy ok: listens on 127.0.0.1:65001\n[-]secret none: this node only caches\nreadyz check passed\n";
-        let sources =
-            json!({"registry_bytes": 10, "passed_bytes": 5, "peers": {"10.0.0.1:15001": 20, "10.0.0.2:15001": 1}});
+        let health = "[+]proxy ok: listens on 127.0.0.1:65001\n[-]secret none: this node only caches\nreadyz check passed\n";
+        let sources = json!({"registry_bytes": 10, "passed_bytes": 5, "peers": {"10.0.0.1:15001": 20, "10.0.0.2:15001": 1}});
         let expected = json!({
             "checks": [
                 {"name": "proxy", "well": true, "says": "listens on 127.0.0.1:65001"},
@@ -328,7 +430,12 @@ mod tests {
             "from_peers": 30_000_000, "from_source": 10_000_000, "peers": 2, "reason": "peers were slow", "error": null,
         });
         let sources = json!({"registry_bytes": 10 << 20, "peers": {"10.0.0.1:15001": 30 << 20}});
-        let text = overview("[+]proxy ok: x\nreadyz check passed\n", &sources, &json!([pull]), &Value::Null);
+        let text = overview(
+            "[+]proxy ok: x\nreadyz check passed\n",
+            &sources,
+            &json!([pull]),
+            &Value::Null,
+        );
         assert_eq!(
             text,
             "[+]proxy ok: x\n\nreceived 30.0 MiB from members and 10.0 MiB from registries: 75 % spared\n\
@@ -336,10 +443,24 @@ mod tests {
              peers were slow\n"
         );
         let pull = json!({"what": "a\u{9b}2Jb\u{202e}c\n[+]cache ok", "error": "\u{1b}]0;x\u{7}"});
-        let text = overview("[+]tunnels \u{9b}1m\n", &sources, &json!([pull]), &Value::Null);
+        let text = overview(
+            "[+]tunnels \u{9b}1m\n",
+            &sources,
+            &json!([pull]),
+            &Value::Null,
+        );
         let hidden = |c: char| c != '\n' && c.is_control() || c == '\u{202e}';
-        assert!(!text.contains(hidden) && text.lines().count() == 4, "{text:?}");
-        let rows = [["a".to_owned(), "bbb".to_owned()], ["cccc".to_owned(), "d".to_owned()]];
-        assert_eq!(table(["X", "Y"], rows.into_iter()), "X     Y\na     bbb\ncccc  d\n");
+        assert!(
+            !text.contains(hidden) && text.lines().count() == 4,
+            "{text:?}"
+        );
+        let rows = [
+            ["a".to_owned(), "bbb".to_owned()],
+            ["cccc".to_owned(), "d".to_owned()],
+        ];
+        assert_eq!(
+            table(["X", "Y"], rows.into_iter()),
+            "X     Y\na     bbb\ncccc  d\n"
+        );
     }
 }

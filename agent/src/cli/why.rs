@@ -31,15 +31,30 @@ pub struct WhyArgs {
 pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
     let wanted = Name::of(&args.what);
     let pulls = args.agent.get("/api/v1/pulls").await?;
-    let pulls: Vec<&Value> = pulls.as_array().into_iter().flatten().filter(|pull| wanted.is_of(pull)).collect();
+    let pulls: Vec<&Value> = pulls
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|pull| wanted.is_of(pull))
+        .collect();
     if args.json {
         return Ok(print(&plain_json(&pulls.into_iter().cloned().collect())));
     }
     let missed = missed(&args.agent).await;
     let mut lines: Vec<String> = pulls.into_iter().map(line).collect();
-    lines.extend(missed.as_array().into_iter().flatten().filter(|missed| wanted.is_among(missed)).map(missed_line));
+    lines.extend(
+        missed
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|missed| wanted.is_among(missed))
+            .map(missed_line),
+    );
     if lines.is_empty() {
-        let (tasks, tunnels) = (args.agent.get("/api/v1/tasks").await?, args.agent.get("/api/v1/tunnels").await?);
+        let (tasks, tunnels) = (
+            args.agent.get("/api/v1/tasks").await?,
+            args.agent.get("/api/v1/tunnels").await?,
+        );
         lines.extend(nothing(&args.what, &wanted, &tasks, &tunnels));
     }
     Ok(print(&lines.join("\n")))
@@ -48,18 +63,32 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
 /// What is said where nothing was pulled, and nothing was missed.
 fn nothing(what: &str, wanted: &Name<'_>, tasks: &Value, tunnels: &Value) -> Vec<String> {
     let what = plain(what);
-    let held = tasks.as_array().into_iter().flatten().filter(|task| wanted.is_of(task));
+    let held = tasks
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|task| wanted.is_of(task));
     let held: u64 = held.filter_map(|task| task["held"].as_u64()).sum();
     let mut lines = vec![if held > 0 {
-        format!("This agent has fetched nothing of {what} lately: {} of it are in its cache.", Size(held))
+        format!(
+            "This agent has fetched nothing of {what} lately: {} of it are in its cache.",
+            Size(held)
+        )
     } else {
         format!(
             "This agent has fetched nothing of {what} lately: the container runtime had it already, or did not ask here. `darter node \
              configure --pull IMAGE` finds out whether it does."
         )
     }];
-    let hosts = tunnels.as_object().into_iter().flatten().map(|(host, _)| host);
-    let hosts: Vec<_> = hosts.filter(|host| wanted.may_be_at(host)).map(|host| plain(host)).collect();
+    let hosts = tunnels
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(host, _)| host);
+    let hosts: Vec<_> = hosts
+        .filter(|host| wanted.may_be_at(host))
+        .map(|host| plain(host))
+        .collect();
     if !hosts.is_empty() {
         let hosts = named(hosts);
         lines.push(format!(
@@ -82,35 +111,59 @@ struct Name<'a> {
 impl<'a> Name<'a> {
     fn of(text: &'a str) -> Self {
         if text.starts_with("sha256:") || text.starts_with("sha512:") {
-            return Self { digest: Some(text), ..Self::default() };
+            return Self {
+                digest: Some(text),
+                ..Self::default()
+            };
         }
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
         let text = text.split_once('?').map_or(text, |(file, _)| file);
-        let (text, digest) = text.split_once('@').map_or((text, None), |(name, digest)| (name, Some(digest)));
+        let (text, digest) = text
+            .split_once('@')
+            .map_or((text, None), |(name, digest)| (name, Some(digest)));
         let (host, text) = match text.split_once('/') {
-            Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => (Some(host), rest),
+            Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => {
+                (Some(host), rest)
+            }
             _ => (None, text),
         };
         let (path, tag) = match text.rsplit_once(':') {
             Some((path, tag)) if !tag.contains('/') => (path, Some(tag)),
             _ => (text, None),
         };
-        Self { host, path, tag, digest }
+        Self {
+            host,
+            path,
+            tag,
+            digest,
+        }
     }
 
     /// Whether a pull or a task is of it.
     fn is_of(&self, told: &Value) -> bool {
         let text = |key: &str| told[key].as_str().unwrap_or_default();
-        let is_task = self.digest.is_some_and(|digest| text("task").starts_with(digest));
-        let name = if text("name").is_empty() { text("what") } else { text("name") };
+        let is_task = self
+            .digest
+            .is_some_and(|digest| text("task").starts_with(digest));
+        let name = if text("name").is_empty() {
+            text("what")
+        } else {
+            text("name")
+        };
         is_task || self.means(name)
     }
 
     /// Whether requests that came to nothing were for it, or for its registry as a whole.
     fn is_among(&self, missed: &Value) -> bool {
-        let mut names = missed["names"].as_array().into_iter().flatten().filter_map(Value::as_str).peekable();
+        let mut names = missed["names"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .peekable();
         if names.peek().is_none() {
-            return self.host.is_some() && self.may_be_at(missed["host"].as_str().unwrap_or_default());
+            return self.host.is_some()
+                && self.may_be_at(missed["host"].as_str().unwrap_or_default());
         }
         names.any(|name| self.means(name))
     }
@@ -118,7 +171,9 @@ impl<'a> Name<'a> {
     /// Whether the agent's name for something means the same. What one of the two leaves open may be anything.
     fn means(&self, name: &str) -> bool {
         let other = Name::of(name);
-        let same = |one: Option<&str>, other: Option<&str>| one.is_none() || other.is_none() || one == other;
+        let same = |one: Option<&str>, other: Option<&str>| {
+            one.is_none() || other.is_none() || one == other
+        };
         let of_hub = || other.path.strip_prefix("library/") == Some(self.path);
         !self.path.is_empty()
             && (self.path == other.path || of_hub())
@@ -130,8 +185,14 @@ impl<'a> Name<'a> {
     /// Whether it may be of a host. The hub has several names, and a port may be left out.
     fn may_be_at(&self, host: &str) -> bool {
         let Some(own) = self.host else { return true };
-        let with_port = |host: &str, other: &str| host.strip_prefix(other).is_some_and(|rest| rest.starts_with(':'));
-        own == host || HUB.contains(&own) && HUB.contains(&host) || with_port(own, host) || with_port(host, own)
+        let with_port = |host: &str, other: &str| {
+            host.strip_prefix(other)
+                .is_some_and(|rest| rest.starts_with(':'))
+        };
+        own == host
+            || HUB.contains(&own) && HUB.contains(&host)
+            || with_port(own, host)
+            || with_port(host, own)
     }
 }
 
@@ -153,11 +214,23 @@ mod tests {
             ("r.example:1/api", "r.example:2/api", false),
             ("api:1", "r.example/api:2", false),
             ("nginx", "registry-1.docker.io/library/nginx:1", true),
-            ("docker.io/library/nginx:1", "registry-1.docker.io/library/nginx:1", true),
+            (
+                "docker.io/library/nginx:1",
+                "registry-1.docker.io/library/nginx:1",
+                true,
+            ),
             ("r.example/b@sha256:0123", "r.example/b@sha256:0123", true),
             ("r.example/b@sha256:0123", "r.example/b@sha256:4567", false),
-            ("https://models.example/a/weights?key=1", "models.example/a/weights", true),
-            ("https://models.example/weights", "models.example/a/weights", false),
+            (
+                "https://models.example/a/weights?key=1",
+                "models.example/a/weights",
+                true,
+            ),
+            (
+                "https://models.example/weights",
+                "models.example/a/weights",
+                false,
+            ),
             (digest, "r.example/b:1", false),
         ] {
             assert_eq!(Name::of(wanted).means(name), expected, "{wanted} {name}");
@@ -168,18 +241,31 @@ mod tests {
     #[test]
     fn a_registry_that_fails_as_a_whole_fails_each_image() {
         let failed = json!({"host": "r.example", "names": []});
-        assert!(Name::of("r.example/app:1").is_among(&failed) && !Name::of("other.example/app:1").is_among(&failed));
+        assert!(
+            Name::of("r.example/app:1").is_among(&failed)
+                && !Name::of("other.example/app:1").is_among(&failed)
+        );
         let passed = json!({"host": "r.example", "names": ["r.example/app:2"]});
         assert!(!Name::of("r.example/app:1").is_among(&passed));
     }
 
     #[test]
     fn where_nothing_was_pulled_it_is_said_what_is_known() {
-        let said =
-            |tasks, tunnels| nothing("r.example/app:1", &Name::of("r.example/app:1"), &tasks, &tunnels).join("\n");
+        let said = |tasks, tunnels| {
+            nothing(
+                "r.example/app:1",
+                &Name::of("r.example/app:1"),
+                &tasks,
+                &tunnels,
+            )
+            .join("\n")
+        };
         assert!(
-            said(json!([{"name": "r.example/app:1", "held": 1 << 20}]), json!({}))
-                .ends_with("1.0 MiB of it are in its cache.")
+            said(
+                json!([{"name": "r.example/app:1", "held": 1 << 20}]),
+                json!({})
+            )
+            .ends_with("1.0 MiB of it are in its cache.")
         );
         let tunnels = json!({"r.example": 5, "auth.example": 1});
         assert!(said(json!([]), tunnels).ends_with("hijack.hosts does not name them: r.example"));

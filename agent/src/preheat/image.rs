@@ -47,7 +47,10 @@ impl Platform {
             (Self::One(_), None) => true,
             (Self::One(wanted), Some(own)) => {
                 let own = [Some(&own.os), Some(&own.architecture), own.variant.as_ref()];
-                wanted.iter().zip(own).all(|(wanted, own)| Some(wanted) == own)
+                wanted
+                    .iter()
+                    .zip(own)
+                    .all(|(wanted, own)| Some(wanted) == own)
             }
         }
     }
@@ -78,7 +81,9 @@ impl FromStr for Platform {
 /// Whether a URL is that of a manifest.
 pub(super) fn is_manifest(url: &Uri) -> bool {
     let parts = url.path().rsplit_once("/manifests/");
-    parts.is_some_and(|(name, reference)| name.contains("/v2/") && !reference.is_empty() && !reference.contains('/'))
+    parts.is_some_and(|(name, reference)| {
+        name.contains("/v2/") && !reference.is_empty() && !reference.contains('/')
+    })
 }
 
 /// Fetches an image through the proxy, and says of which blobs it consists.
@@ -97,7 +102,11 @@ pub(super) async fn fetch(
         let manifest = client.read(&next, accept()).await?;
         let manifest: Manifest = serde_json::from_slice(&manifest).map_err(|_| unknown())?;
         let before = manifests.len();
-        for entry in manifest.manifests.iter().filter(|entry| platform.takes(entry)) {
+        for entry in manifest
+            .manifests
+            .iter()
+            .filter(|entry| platform.takes(entry))
+        {
             let digest: Digest = entry.digest.parse().map_err(|_| unknown())?;
             manifests.push(beside(&next, "manifests", &digest).ok_or_else(unknown)?);
         }
@@ -105,16 +114,30 @@ pub(super) async fn fetch(
             return Err(unknown());
         }
         if !manifest.manifests.is_empty() && manifests.len() == before {
-            return Err(Failure::Platform { path: path(), platform: platform.to_string() });
+            return Err(Failure::Platform {
+                path: path(),
+                platform: platform.to_string(),
+            });
         }
-        for entry in manifest.config.iter().chain(&manifest.layers).filter(|entry| entry.urls.is_empty()) {
-            blobs.insert((entry.digest.parse().map_err(|_| unknown())?, Some(entry.size)));
+        for entry in manifest
+            .config
+            .iter()
+            .chain(&manifest.layers)
+            .filter(|entry| entry.urls.is_empty())
+        {
+            blobs.insert((
+                entry.digest.parse().map_err(|_| unknown())?,
+                Some(entry.size),
+            ));
         }
         for layer in &manifest.fs_layers {
             blobs.insert((layer.blob_sum.parse().map_err(|_| unknown())?, None));
         }
     }
-    progress.wanted.fetch_add(blobs.iter().filter_map(|(_, size)| *size).sum(), Ordering::Relaxed);
+    progress.wanted.fetch_add(
+        blobs.iter().filter_map(|(_, size)| *size).sum(),
+        Ordering::Relaxed,
+    );
     let fetches = blobs.iter().map(|(digest, size)| async move {
         let blob = beside(url, "blobs", digest).ok_or_else(unknown)?;
         let (length, shown) = client.drain(&blob, *size, progress).await?;
@@ -122,13 +145,22 @@ pub(super) async fn fetch(
     });
     // Collected first: a stream of borrowing closures is not Send.
     let fetches: Vec<_> = fetches.collect();
-    stream::iter(fetches).buffer_unordered(AT_ONCE).try_collect().await
+    stream::iter(fetches)
+        .buffer_unordered(AT_ONCE)
+        .try_collect()
+        .await
 }
 
 /// Something else of the repository whose manifest is at `url`.
 fn beside(url: &Uri, kind: &str, digest: &Digest) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/manifests/")?;
-    format!("{}://{}{repository}/{kind}/{digest}", url.scheme_str()?, url.authority()?).parse().ok()
+    format!(
+        "{}://{}{repository}/{kind}/{digest}",
+        url.scheme_str()?,
+        url.authority()?
+    )
+    .parse()
+    .ok()
 }
 
 #[cfg(test)]

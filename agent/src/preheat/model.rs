@@ -21,16 +21,25 @@ pub(super) async fn fetch(
     progress: &Progress,
 ) -> Result<Vec<(TaskId, u64)>, Failure> {
     let hub = hub.to_string();
-    let unknown = || Failure::Model { model: model.to_string() };
+    let unknown = || Failure::Model {
+        model: model.to_string(),
+    };
     let url = model.list(&hub).ok_or_else(unknown)?;
     let list = client.read(&url, "application/json".to_owned()).await?;
     let list: List = serde_json::from_slice(&list).map_err(|_| unknown())?;
     let wanted = |path: &String| model.file.as_ref().is_none_or(|file| file == path);
-    let files: Vec<_> = list.siblings.into_iter().filter(|file| wanted(&file.path)).collect();
+    let files: Vec<_> = list
+        .siblings
+        .into_iter()
+        .filter(|file| wanted(&file.path))
+        .collect();
     if files.is_empty() {
         return Err(unknown());
     }
-    progress.wanted.fetch_add(files.iter().filter_map(|file| file.size).sum(), Ordering::Relaxed);
+    progress.wanted.fetch_add(
+        files.iter().filter_map(|file| file.size).sum(),
+        Ordering::Relaxed,
+    );
     let (hub, commit) = (&hub, list.sha.as_deref());
     let fetches = files.iter().map(|file| async move {
         let url = model.url(hub, commit, &file.path).ok_or_else(unknown)?;
@@ -39,6 +48,9 @@ pub(super) async fn fetch(
     });
     // Collected first: a stream of borrowing closures is not Send.
     let fetches: Vec<_> = fetches.collect();
-    let tasks: Vec<Option<_>> = stream::iter(fetches).buffer_unordered(AT_ONCE).try_collect().await?;
+    let tasks: Vec<Option<_>> = stream::iter(fetches)
+        .buffer_unordered(AT_ONCE)
+        .try_collect()
+        .await?;
     Ok(tasks.into_iter().flatten().collect())
 }

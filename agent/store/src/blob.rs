@@ -99,10 +99,15 @@ impl Blob {
         }
         let held = self.held();
         let read = self.files().and_then(|files| {
-            files.proofs().map_err(|source| StoreError::reading(self.context.directory.path(), source))
+            files
+                .proofs()
+                .map_err(|source| StoreError::reading(self.context.directory.path(), source))
         });
         match read {
-            Ok(proofs) => proofs.into_iter().filter(|(piece, _)| held.contains(*piece)).collect(),
+            Ok(proofs) => proofs
+                .into_iter()
+                .filter(|(piece, _)| held.contains(*piece))
+                .collect(),
             Err(error) => {
                 tracing::debug!(task = %self.task, %error, "who vouches for a blob cannot be read");
                 Vec::new()
@@ -160,10 +165,13 @@ impl Blob {
         let verified = verify::received(&self.geometry, piece, proof, bytes)?;
         let files = self.files()?;
         let directory = self.context.directory.path();
-        files.write(&verified).map_err(|error| StoreError::writing(directory, "writing a piece", length, error))?;
+        files
+            .write(&verified)
+            .map_err(|error| StoreError::writing(directory, "writing a piece", length, error))?;
         // Whoever sees that it has come finds it there.
         self.context.memory.keep(self.id, verified);
-        self.change(|state| state.arrived(piece)).inspect_err(|_| self.context.memory.forget(self.id, piece))?;
+        self.change(|state| state.arrived(piece))
+            .inspect_err(|_| self.context.memory.forget(self.id, piece))?;
         self.context.metrics.piece(source);
         Ok(Some(files))
     }
@@ -174,10 +182,15 @@ impl Blob {
     /// # Errors
     /// [`StoreError::NotHeld`] if the piece is not there, rotted, or was removed from outside, [`StoreError::Poisoned`]
     /// if nothing may be given out.
-    pub async fn piece(self: &Arc<Self>, piece: PieceIndex) -> Result<(PieceProof, Bytes), StoreError> {
+    pub async fn piece(
+        self: &Arc<Self>,
+        piece: PieceIndex,
+    ) -> Result<(PieceProof, Bytes), StoreError> {
         self.look(|state| state.give(piece))?;
-        let at_hand =
-            || self.open_files().and_then(|files| verify::stored_at_hand(&files, &self.context.buffers, piece));
+        let at_hand = || {
+            self.open_files()
+                .and_then(|files| verify::stored_at_hand(&files, &self.context.buffers, piece))
+        };
         let stored = match self.remembered(piece).or_else(at_hand) {
             Some(stored) => stored,
             None => self.stored(piece).await?,
@@ -233,7 +246,8 @@ impl Blob {
             if let Some(files) = files.upgrade() {
                 return Ok(files);
             }
-            let (place, suspect) = self.look(|state| state.usable().map(|()| (state.place, state.suspect)))?;
+            let (place, suspect) =
+                self.look(|state| state.usable().map(|()| (state.place, state.suspect)))?;
             match self.context.directory.open_pair(place, self.task.digest()) {
                 Ok(pair) => {
                     let opened = Arc::new(Files::new(self.task, self.geometry, pair, &self.left));
@@ -265,7 +279,10 @@ impl Blob {
 
     /// Whether this is the blob that the store knows under its name.
     pub(super) fn is_current(&self) -> bool {
-        self.context.store.upgrade().is_some_and(|store| store.knows(self))
+        self.context
+            .store
+            .upgrade()
+            .is_some_and(|store| store.knows(self))
     }
 
     /// Takes the blob out of the store because its files are not what they should be.
@@ -280,7 +297,11 @@ impl Blob {
     pub(super) fn allocated_bytes(&self) -> u64 {
         // The files of a poisoned blob are removed at once.
         let has_files = self.look(|state| state.usable()).is_ok();
-        if has_files && !self.is_borrowed() { self.geometry.length() } else { 0 }
+        if has_files && !self.is_borrowed() {
+            self.geometry.length()
+        } else {
+            0
+        }
     }
 
     /// Whether its bytes are a container runtime's, which decides how long they are there.

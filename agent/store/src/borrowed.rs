@@ -49,7 +49,9 @@ impl Store {
     ///
     /// The second is why some or all of it cannot be read, which is for the operator to mend.
     pub fn lent(&self) -> (Vec<Lent>, Option<io::Error>) {
-        let Some(runtime) = self.context.directory.runtime() else { return (Vec::new(), None) };
+        let Some(runtime) = self.context.directory.runtime() else {
+            return (Vec::new(), None);
+        };
         if lock(&self.fault).is_some() {
             return (Vec::new(), None);
         }
@@ -63,10 +65,19 @@ impl Store {
         }
         let (mut found, mut unreadable) = (Vec::new(), None);
         for digest in names {
-            match self.context.directory.open_lent(&digest).and_then(|file| file.metadata()) {
+            match self
+                .context
+                .directory
+                .open_lent(&digest)
+                .and_then(|file| file.metadata())
+            {
                 Ok(file) => {
                     let changed = file.modified().unwrap_or(SystemTime::UNIX_EPOCH);
-                    found.push(Lent { task: TaskId::blob(digest), length: file.len(), changed });
+                    found.push(Lent {
+                        task: TaskId::blob(digest),
+                        length: file.len(),
+                        changed,
+                    });
                 }
                 // The runtime has just deleted it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -75,7 +86,10 @@ impl Store {
         }
         found.sort_by_key(|lent| lent.changed);
         let more = BORROWED_MAX.saturating_sub(self.borrowed());
-        (found.split_off(found.len().saturating_sub(more)), unreadable)
+        (
+            found.split_off(found.len().saturating_sub(more)),
+            unreadable,
+        )
     }
 
     /// Takes a blob of the runtime in, with this node's word for each piece; `false` if it is known by now. What is read counts
@@ -91,7 +105,11 @@ impl Store {
         vouch: impl Fn(PieceIndex, PieceDigest) -> PieceProof,
         limit: &RateLimit,
     ) -> Result<bool, StoreError> {
-        let file = self.context.directory.open_lent(task.digest()).map_err(|error| self.unread(error))?;
+        let file = self
+            .context
+            .directory
+            .open_lent(task.digest())
+            .map_err(|error| self.unread(error))?;
         let (file, mut whole) = (Arc::new(file), Whole::new(task.digest()));
         let mut proofs = Vec::new();
         for piece in (0..geometry.pieces()).map(PieceIndex) {
@@ -112,11 +130,19 @@ impl Store {
             return Err(StoreError::Poisoned);
         }
         let store = Arc::clone(self);
-        self.context.blocking(move || store.keep_borrowed(task, geometry, &proofs)).await?
+        self.context
+            .blocking(move || store.keep_borrowed(task, geometry, &proofs))
+            .await?
     }
 
     fn unread(&self, error: io::Error) -> StoreError {
-        StoreError::reading(self.context.directory.runtime().unwrap_or(self.context.directory.path()), error)
+        StoreError::reading(
+            self.context
+                .directory
+                .runtime()
+                .unwrap_or(self.context.directory.path()),
+            error,
+        )
     }
 
     fn keep_borrowed(
@@ -141,9 +167,17 @@ impl Store {
         for (piece, proof) in proofs {
             bytes.extend(journal::record(&task, &geometry, *piece, proof));
         }
-        let written = directory.create_journal(task.digest()).and_then(|journal| journal.write_all_at(&bytes, 0));
-        written
-            .map_err(|error| StoreError::writing(directory.path(), "writing a journal", bytes.len() as u64, error))?;
+        let written = directory
+            .create_journal(task.digest())
+            .and_then(|journal| journal.write_all_at(&bytes, 0));
+        written.map_err(|error| {
+            StoreError::writing(
+                directory.path(),
+                "writing a journal",
+                bytes.len() as u64,
+                error,
+            )
+        })?;
         let blob = known(&self.context, task, geometry);
         lock(&self.index).insert(task, Arc::new(blob));
         Ok(true)
@@ -163,7 +197,9 @@ impl Store {
     fn copy(&self, blob: &Blob) -> Result<(), StoreError> {
         let directory = &self.context.directory;
         let (digest, geometry) = (blob.task().digest(), *blob.geometry());
-        let unwritten = |error| StoreError::writing(directory.path(), "copying a blob", geometry.length(), error);
+        let unwritten = |error| {
+            StoreError::writing(directory.path(), "copying a blob", geometry.length(), error)
+        };
         let _copying = lock(&blob.writing);
         if !blob.is_borrowed() {
             return Ok(());
@@ -177,12 +213,17 @@ impl Store {
             self.make_room(geometry.length())?;
             Files::create(directory, *blob.task(), geometry)?
         };
-        let copied = (0..geometry.pieces()).map(PieceIndex).try_for_each(|piece| {
-            if self.context.stopping.load(Ordering::Relaxed) {
-                return Err(StoreError::Stopped);
-            }
-            copy.write(&verify::stored(&original, piece).map_err(|_| StoreError::NotHeld { piece })?).map_err(unwritten)
-        });
+        let copied = (0..geometry.pieces())
+            .map(PieceIndex)
+            .try_for_each(|piece| {
+                if self.context.stopping.load(Ordering::Relaxed) {
+                    return Err(StoreError::Stopped);
+                }
+                copy.write(
+                    &verify::stored(&original, piece).map_err(|_| StoreError::NotHeld { piece })?,
+                )
+                .map_err(unwritten)
+            });
         let copied = copied.and_then(|()| copy.sync().map_err(unwritten));
         let moved = {
             let _disk = lock(&self.context.disk);
@@ -191,12 +232,17 @@ impl Store {
                 return Err(StoreError::Gone);
             }
             let mut open = lock(&blob.files);
-            let moved =
-                copied.and_then(|()| directory.relocate(Place::Partial, Place::Blobs, digest).map_err(unwritten));
+            let moved = copied.and_then(|()| {
+                directory
+                    .relocate(Place::Partial, Place::Blobs, digest)
+                    .map_err(unwritten)
+            });
             let moved = moved.inspect_err(|_| drop(directory.remove(Place::Partial, digest)))?;
             blob.look(|state| state.place = Place::Blobs);
             *open = Weak::new();
-            directory.remove(Place::Borrowed, digest).map_err(unwritten)?;
+            directory
+                .remove(Place::Borrowed, digest)
+                .map_err(unwritten)?;
             moved
         };
         moved.sync().map_err(unwritten)
@@ -204,7 +250,10 @@ impl Store {
 
     /// How many blobs of the runtime are offered.
     pub fn borrowed(&self) -> usize {
-        lock(&self.index).values().filter(|blob| blob.is_borrowed()).count()
+        lock(&self.index)
+            .values()
+            .filter(|blob| blob.is_borrowed())
+            .count()
     }
 }
 
@@ -217,7 +266,11 @@ pub(super) fn recover(context: &Arc<Context>, index: &mut BTreeMap<TaskId, Arc<B
     });
     for digest in journals {
         let task = TaskId::blob(digest);
-        let whole = |files: &Files| files.length().is_ok_and(|length| length == files.geometry.length());
+        let whole = |files: &Files| {
+            files
+                .length()
+                .is_ok_and(|length| length == files.geometry.length())
+        };
         match Files::found(directory, Place::Borrowed, digest) {
             Ok(Some(files)) if !index.contains_key(&task) && whole(&files) => {
                 index.insert(task, Arc::new(known(context, task, files.geometry)));
@@ -237,5 +290,12 @@ fn is_abandoned(blob: &Arc<Blob>) -> bool {
 }
 
 fn known(context: &Arc<Context>, task: TaskId, geometry: Geometry) -> Blob {
-    Blob::new(context, task, geometry, Bitmap::full(geometry.pieces()), Place::Borrowed, Duration::ZERO)
+    Blob::new(
+        context,
+        task,
+        geometry,
+        Bitmap::full(geometry.pieces()),
+        Place::Borrowed,
+        Duration::ZERO,
+    )
 }

@@ -23,7 +23,11 @@ struct Lent {
 
 impl Buffers {
     /// Has `fill` write `length` bytes, a chunk at most; nothing if it cannot.
-    pub(super) fn filled(self: &Arc<Self>, length: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
+    pub(super) fn filled(
+        self: &Arc<Self>,
+        length: usize,
+        fill: impl FnOnce(&mut [u8]) -> bool,
+    ) -> Option<Bytes> {
         if length <= CHUNK_BYTES / 2 {
             // A client that is slow to take a few bytes shall not hold a whole buffer.
             let mut bytes = vec![0; length];
@@ -31,7 +35,11 @@ impl Buffers {
         }
         let spare = lock(&self.0).pop();
         let buffer = spare.unwrap_or_else(|| vec![0; CHUNK_BYTES]);
-        let mut lent = Lent { buffer, length, home: Arc::clone(self) };
+        let mut lent = Lent {
+            buffer,
+            length,
+            home: Arc::clone(self),
+        };
         let filled = lent.buffer.get_mut(..length).is_some_and(fill);
         filled.then(|| Bytes::from_owner(lent))
     }
@@ -73,11 +81,19 @@ mod tests {
         assert_eq!((spare(), &part[..]), (0, &[1; 4][..]));
         drop(part);
         assert_eq!(spare(), 1);
-        assert_eq!(buffers.filled(CHUNK_BYTES - 1, fill(2)).unwrap(), vec![2; CHUNK_BYTES - 1]);
-        assert!(buffers.filled(CHUNK_BYTES, |_| false).is_none() && buffers.filled(CHUNK_BYTES + 1, fill(3)).is_none());
+        assert_eq!(
+            buffers.filled(CHUNK_BYTES - 1, fill(2)).unwrap(),
+            vec![2; CHUNK_BYTES - 1]
+        );
+        assert!(
+            buffers.filled(CHUNK_BYTES, |_| false).is_none()
+                && buffers.filled(CHUNK_BYTES + 1, fill(3)).is_none()
+        );
         assert_eq!(spare(), 1);
         assert_eq!(buffers.filled(3, fill(4)).unwrap(), vec![4; 3]);
-        let all: Vec<_> = (0..2 * KEPT_MAX).map(|_| buffers.filled(CHUNK_BYTES, fill(5)).unwrap()).collect();
+        let all: Vec<_> = (0..2 * KEPT_MAX)
+            .map(|_| buffers.filled(CHUNK_BYTES, fill(5)).unwrap())
+            .collect();
         drop(all);
         assert_eq!(spare(), KEPT_MAX);
     }

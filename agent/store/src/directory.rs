@@ -35,18 +35,25 @@ const DIRECTORY_MODE: Mode = Mode::RWXU;
 const FILE_MODE: Mode = Mode::RUSR.union(Mode::WUSR);
 
 /// Without a reader of its own a FIFO under one of our names would block the open for ever.
-const FILE_FLAGS: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK);
+const FILE_FLAGS: OFlags = OFlags::NOFOLLOW
+    .union(OFlags::CLOEXEC)
+    .union(OFlags::NONBLOCK);
 
-const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
 
 /// The algorithms of digests, each with a directory of its own in both places.
 pub(super) const ALGORITHMS: [&str; 2] = ["sha256", "sha512"];
 
 /// What is said of a link or a file in a directory's place.
-const NO_DIRECTORY: &str = "is a symbolic link or not a directory: name the directory itself in cache.dir";
+const NO_DIRECTORY: &str =
+    "is a symbolic link or not a directory: name the directory itself in cache.dir";
 
 /// What is said where another process has the lock.
-const IN_USE: &str = "is in use by another process: end that one, or give this one a cache.dir of its own";
+const IN_USE: &str =
+    "is in use by another process: end that one, or give this one a cache.dir of its own";
 
 /// A file that is made and removed to see whether the disk takes anything.
 const PROBE: &str = "probe";
@@ -101,7 +108,11 @@ impl Directory {
     /// The directory at `path`, not opened yet, and that of a runtime's blobs.
     pub(super) fn new(path: &Path, runtime: Option<&Path>) -> Self {
         // A trailing slash would make the system follow a link in the last place.
-        Self { path: path.components().collect(), runtime: runtime.map(Path::to_owned), root: Mutex::default() }
+        Self {
+            path: path.components().collect(),
+            runtime: runtime.map(Path::to_owned),
+            root: Mutex::default(),
+        }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -111,13 +122,17 @@ impl Directory {
     /// Opens what the path leads to now, and makes what is missing of it. After an error that is open which was before.
     pub(super) fn open(&self) -> Result<(), StoreError> {
         let path = &self.path;
-        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE.bits()).create(path).map_err(|error| {
-            match error.kind() {
-                // A dangling link or a file in the place of the directory.
-                io::ErrorKind::AlreadyExists => refused(path, NO_DIRECTORY),
-                _ => StoreError::writing(path, "making the directory", 0, error),
-            }
-        })?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(DIRECTORY_MODE.bits())
+            .create(path)
+            .map_err(|error| {
+                match error.kind() {
+                    // A dangling link or a file in the place of the directory.
+                    io::ErrorKind::AlreadyExists => refused(path, NO_DIRECTORY),
+                    _ => StoreError::writing(path, "making the directory", 0, error),
+                }
+            })?;
         let root = checked(rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()), path)?;
         match rustix::fs::flock(&root, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Err(refused(path, IN_USE)),
@@ -151,7 +166,9 @@ impl Directory {
         let file = regular(rustix::fs::openat(&root, PROBE, flags, FILE_MODE)).map_err(failed)?;
         let written = file.write_all_at(b"\n", 0);
         let removed = rustix::fs::unlinkat(&root, PROBE, AtFlags::empty());
-        written.and(removed.map_err(io::Error::from)).map_err(failed)
+        written
+            .and(removed.map_err(io::Error::from))
+            .map_err(failed)
     }
 
     /// What is the same for all blobs.
@@ -172,7 +189,12 @@ impl Directory {
     }
 
     /// The directory of a blob's files. With `made` it is made where it is missing, and those go there in which something was made.
-    fn folder(&self, place: Place, digest: &Digest, mut made: Option<&mut Vec<OwnedFd>>) -> io::Result<OwnedFd> {
+    fn folder(
+        &self,
+        place: Place,
+        digest: &Digest,
+        mut made: Option<&mut Vec<OwnedFd>>,
+    ) -> io::Result<OwnedFd> {
         let hex = digest.hex();
         let names = [place.name(), digest.algorithm(), &hex[..2]];
         let depth = if place == Place::Blobs { 3 } else { 2 };
@@ -197,12 +219,20 @@ impl Directory {
 
     /// Opens the runtime's file of a blob.
     pub(super) fn open_lent(&self, digest: &Digest) -> io::Result<File> {
-        regular(rustix::fs::open(self.lent(digest)?, OFlags::RDONLY | FILE_FLAGS, Mode::empty()))
+        regular(rustix::fs::open(
+            self.lent(digest)?,
+            OFlags::RDONLY | FILE_FLAGS,
+            Mode::empty(),
+        ))
     }
 
     fn lent(&self, digest: &Digest) -> io::Result<PathBuf> {
         let nobody = || io::Error::new(io::ErrorKind::NotFound, "no runtime lends its blobs");
-        Ok(self.runtime().ok_or_else(nobody)?.join(digest.algorithm()).join(digest.hex()))
+        Ok(self
+            .runtime()
+            .ok_or_else(nobody)?
+            .join(digest.algorithm())
+            .join(digest.hex()))
     }
 
     /// Whether a blob's files have their names still. A disk that does not say counts as if they had.
@@ -211,9 +241,15 @@ impl Directory {
         let looked = self.folder(place, digest, None).and_then(|folder| {
             match place {
                 Place::Borrowed => rustix::fs::lstat(self.lent(digest)?)?,
-                Place::Partial | Place::Blobs => rustix::fs::statat(&folder, &bytes, AtFlags::SYMLINK_NOFOLLOW)?,
+                Place::Partial | Place::Blobs => {
+                    rustix::fs::statat(&folder, &bytes, AtFlags::SYMLINK_NOFOLLOW)?
+                }
             };
-            Ok(rustix::fs::statat(&folder, &journal, AtFlags::SYMLINK_NOFOLLOW)?)
+            Ok(rustix::fs::statat(
+                &folder,
+                &journal,
+                AtFlags::SYMLINK_NOFOLLOW,
+            )?)
         });
         !looked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
@@ -222,8 +258,19 @@ impl Directory {
     pub(super) fn open_pair(&self, place: Place, digest: &Digest) -> io::Result<(File, File)> {
         let (folder, [bytes, journal]) = (self.folder(place, digest, None)?, names(place, digest));
         let pair = |flags: OFlags| -> io::Result<(File, File)> {
-            let open = |name: &str| regular(rustix::fs::openat(&folder, name, flags | FILE_FLAGS, Mode::empty()));
-            let bytes = if place == Place::Borrowed { self.open_lent(digest) } else { open(&bytes) };
+            let open = |name: &str| {
+                regular(rustix::fs::openat(
+                    &folder,
+                    name,
+                    flags | FILE_FLAGS,
+                    Mode::empty(),
+                ))
+            };
+            let bytes = if place == Place::Borrowed {
+                self.open_lent(digest)
+            } else {
+                open(&bytes)
+            };
             Ok((bytes?, open(&journal)?))
         };
         match pair(OFlags::RDWR) {
@@ -234,13 +281,19 @@ impl Directory {
 
     /// Makes empty files for a partial, in the place of whatever had their names.
     pub(super) fn create_pair(&self, digest: &Digest) -> io::Result<(File, File)> {
-        let (folder, [bytes, journal]) = (self.cleared(Place::Partial, digest)?, names(Place::Partial, digest));
+        let (folder, [bytes, journal]) = (
+            self.cleared(Place::Partial, digest)?,
+            names(Place::Partial, digest),
+        );
         Ok((create(&folder, &bytes)?, create(&folder, &journal)?))
     }
 
     /// The same for a blob whose bytes are the runtime's.
     pub(super) fn create_journal(&self, digest: &Digest) -> io::Result<File> {
-        let (folder, [_, journal]) = (self.cleared(Place::Borrowed, digest)?, names(Place::Borrowed, digest));
+        let (folder, [_, journal]) = (
+            self.cleared(Place::Borrowed, digest)?,
+            names(Place::Borrowed, digest),
+        );
         create(&folder, &journal)
     }
 
@@ -279,7 +332,9 @@ impl Directory {
             match rustix::fs::renameat(&source, old, &target, new) {
                 Ok(()) => {}
                 // Moved before a crash, if it is where it should be.
-                Err(Errno::NOENT) => drop(rustix::fs::statat(&target, new, AtFlags::SYMLINK_NOFOLLOW)?),
+                Err(Errno::NOENT) => {
+                    drop(rustix::fs::statat(&target, new, AtFlags::SYMLINK_NOFOLLOW)?)
+                }
                 Err(errno) => return Err(errno.into()),
             }
         }
@@ -290,13 +345,20 @@ impl Directory {
     /// Bytes of the whole file system, and of these the ones that an ordinary process may still write.
     pub(super) fn size(&self) -> io::Result<(u64, u64)> {
         let stat = rustix::fs::fstatvfs(self.root()?)?;
-        Ok((stat.f_blocks.saturating_mul(stat.f_frsize), stat.f_bavail.saturating_mul(stat.f_frsize)))
+        Ok((
+            stat.f_blocks.saturating_mul(stat.f_frsize),
+            stat.f_bavail.saturating_mul(stat.f_frsize),
+        ))
     }
 }
 
 /// The names of a blob's bytes and journal.
 fn names(place: Place, digest: &Digest) -> [String; 2] {
-    let suffix = if place == Place::Partial { "journal" } else { "pieces" };
+    let suffix = if place == Place::Partial {
+        "journal"
+    } else {
+        "pieces"
+    };
     [digest.hex(), format!("{}.{suffix}", digest.hex())]
 }
 
@@ -310,9 +372,19 @@ fn made(parent: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, StoreError> {
     let name = path.file_name().unwrap_or_default();
     match rustix::fs::mkdirat(parent, name, DIRECTORY_MODE) {
         Ok(()) | Err(Errno::EXIST) => {}
-        Err(errno) => return Err(StoreError::writing(path, "making the directory", 0, errno.into())),
+        Err(errno) => {
+            return Err(StoreError::writing(
+                path,
+                "making the directory",
+                0,
+                errno.into(),
+            ));
+        }
     }
-    checked(rustix::fs::openat(parent, name, DIRECTORY_FLAGS, Mode::empty()), path)
+    checked(
+        rustix::fs::openat(parent, name, DIRECTORY_FLAGS, Mode::empty()),
+        path,
+    )
 }
 
 /// Refuses a directory like [`checked`]; one that is not there is all right.
@@ -346,28 +418,48 @@ fn checked(opened: rustix::io::Result<OwnedFd>, path: &Path) -> Result<OwnedFd, 
 }
 
 fn refused(path: &Path, reason: impl Into<String>) -> StoreError {
-    StoreError::Refused { path: path.into(), reason: reason.into() }
+    StoreError::Refused {
+        path: path.into(),
+        reason: reason.into(),
+    }
 }
 
 fn open_to_others(stat: &Stat) -> Option<String> {
     let mode = Mode::from_raw_mode(stat.st_mode);
-    let mode = mode.intersects(Mode::WGRP | Mode::WOTH).then_some(stat.st_mode & 0o7777)?;
-    Some(format!("is writable by its group or by everybody (mode {mode:04o}): chmod 0700 it"))
+    let mode = mode
+        .intersects(Mode::WGRP | Mode::WOTH)
+        .then_some(stat.st_mode & 0o7777)?;
+    Some(format!(
+        "is writable by its group or by everybody (mode {mode:04o}): chmod 0700 it"
+    ))
 }
 
 /// Why an agent would refuse the directory whoever it runs as, as the end of a sentence. Nothing is said of one that is not there.
 pub fn objection(path: &Path) -> Option<String> {
     let path: PathBuf = path.components().collect();
     let stat = rustix::fs::lstat(&path).ok()?;
-    if FileType::from_raw_mode(stat.st_mode).is_dir() { open_to_others(&stat) } else { Some(NO_DIRECTORY.to_owned()) }
+    if FileType::from_raw_mode(stat.st_mode).is_dir() {
+        open_to_others(&stat)
+    } else {
+        Some(NO_DIRECTORY.to_owned())
+    }
 }
 
 /// Something else in a file's place, a link first of all, is as good as no file.
 fn regular(opened: rustix::io::Result<OwnedFd>) -> io::Result<File> {
-    let other = || io::Error::new(io::ErrorKind::NotFound, "there is something else in the file's place");
+    let other = || {
+        io::Error::new(
+            io::ErrorKind::NotFound,
+            "there is something else in the file's place",
+        )
+    };
     let file = match opened {
         Err(Errno::LOOP) => return Err(other()),
         opened => File::from(opened?),
     };
-    if file.metadata()?.is_file() { Ok(file) } else { Err(other()) }
+    if file.metadata()?.is_file() {
+        Ok(file)
+    } else {
+        Err(other())
+    }
 }

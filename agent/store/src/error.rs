@@ -30,7 +30,10 @@ pub enum StoreError {
     },
     /// The disk did not take a write, a file or a rename. Its fault; the piece or blob in question is not held, all else
     /// stays. Stream without the cache; repeating may work.
-    #[error("the cache {path:?} cannot be written: {doing}: {error}{}", advice(error))]
+    #[error(
+        "the cache {path:?} cannot be written: {doing}: {error}{}",
+        advice(error)
+    )]
     Unwritable {
         /// The directory or file.
         path: PathBuf,
@@ -97,18 +100,27 @@ impl StoreError {
     /// Whether the disk is to blame: the caller then goes on without the cache instead of blaming a peer.
     #[must_use]
     pub fn is_disk(&self) -> bool {
-        matches!(self, Self::Full { .. } | Self::Unwritable { .. } | Self::Unreadable { .. } | Self::Lost)
+        matches!(
+            self,
+            Self::Full { .. } | Self::Unwritable { .. } | Self::Unreadable { .. } | Self::Lost
+        )
     }
 
     /// A failed write: a full disk or quota is [`Self::Full`], anything else is [`Self::Unwritable`].
     pub(super) fn writing(path: &Path, doing: &'static str, bytes: u64, error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                let reason =
-                    format!("{}: {error}; free some space there, or give cache.dir another disk", path.display());
+                let reason = format!(
+                    "{}: {error}; free some space there, or give cache.dir another disk",
+                    path.display()
+                );
                 Self::Full { bytes, reason }
             }
-            _ => Self::Unwritable { path: path.into(), doing, error },
+            _ => Self::Unwritable {
+                path: path.into(),
+                doing,
+                error,
+            },
         }
     }
 
@@ -121,7 +133,10 @@ impl StoreError {
     }
 
     pub(super) fn unreadable(path: &Path, error: io::Error) -> Self {
-        Self::Unreadable { path: path.into(), error }
+        Self::Unreadable {
+            path: path.into(),
+            error,
+        }
     }
 }
 
@@ -131,8 +146,12 @@ fn advice(error: &io::Error) -> &'static str {
         io::ErrorKind::ReadOnlyFilesystem => {
             "; the kernel's log says why the disk is read-only, and under systemd ReadWritePaths= has to name it"
         }
-        io::ErrorKind::PermissionDenied => "; the directory has to be the agent's own, with mode 0700",
-        io::ErrorKind::NotFound => "; make the directory again, or restart the agent where it may not do so itself",
+        io::ErrorKind::PermissionDenied => {
+            "; the directory has to be the agent's own, with mode 0700"
+        }
+        io::ErrorKind::NotFound => {
+            "; make the directory again, or restart the agent where it may not do so itself"
+        }
         _ => "",
     }
 }

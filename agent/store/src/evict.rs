@@ -77,32 +77,49 @@ pub(super) fn room_for(
     limits: &Limits,
     free_bytes: u64,
 ) -> Option<Vec<TaskId>> {
-    let evictable: u64 = candidates.iter().filter(|blob| !blob.in_use && !blob.pinned).map(|blob| blob.bytes).sum();
+    let evictable: u64 = candidates
+        .iter()
+        .filter(|blob| !blob.in_use && !blob.pinned)
+        .map(|blob| blob.bytes)
+        .sum();
     let over = excess(wanted, &candidates, limits, free_bytes);
     let candidates: Vec<_> = candidates.into_iter().filter(|blob| !blob.pinned).collect();
-    let relayed = total(&candidates).saturating_add(wanted).saturating_sub(relay(limits, &candidates, free_bytes));
+    let relayed = total(&candidates)
+        .saturating_add(wanted)
+        .saturating_sub(relay(limits, &candidates, free_bytes));
     let over = if over <= evictable { over } else { relayed };
     (over <= evictable).then(|| shed(candidates, over))
 }
 
 /// What has to go by itself: what nobody has used for too long, then what is over the limits, as far as possible.
 pub(super) fn overdue(candidates: Vec<Candidate>, limits: &Limits, free_bytes: u64) -> Vec<TaskId> {
-    let (expired, rest): (Vec<_>, Vec<_>) =
-        candidates.into_iter().partition(|blob| !blob.in_use && (blob.void || !blob.pinned && blob.idle > limits.idle));
+    let (expired, rest): (Vec<_>, Vec<_>) = candidates
+        .into_iter()
+        .partition(|blob| !blob.in_use && (blob.void || !blob.pinned && blob.idle > limits.idle));
     let freed: u64 = expired.iter().map(|blob| blob.bytes).sum();
     let free_bytes = free_bytes.saturating_add(freed);
     let over = excess(0, &rest, limits, free_bytes);
     let mut gone: Vec<TaskId> = expired.into_iter().map(|blob| blob.task).collect();
     // Relayed blobs go within a minute, so no pinned one goes in their place.
-    let unpinned: u64 = rest.iter().filter(|blob| !blob.pinned).map(|blob| blob.bytes).sum();
-    let (pinned, others) = without_relayed(rest, limits, free_bytes).into_iter().partition(|blob| blob.pinned);
+    let unpinned: u64 = rest
+        .iter()
+        .filter(|blob| !blob.pinned)
+        .map(|blob| blob.bytes)
+        .sum();
+    let (pinned, others) = without_relayed(rest, limits, free_bytes)
+        .into_iter()
+        .partition(|blob| blob.pinned);
     gone.extend(shed(others, over));
     gone.extend(shed(pinned, over.saturating_sub(unpinned)));
     gone
 }
 
 /// Takes out what others may still ask for, the last used first.
-fn without_relayed(mut candidates: Vec<Candidate>, limits: &Limits, free_bytes: u64) -> Vec<Candidate> {
+fn without_relayed(
+    mut candidates: Vec<Candidate>,
+    limits: &Limits,
+    free_bytes: u64,
+) -> Vec<Candidate> {
     let mut room = relay(limits, &candidates, free_bytes);
     candidates.sort_by_key(|blob| blob.idle);
     candidates.retain(|blob| {
@@ -124,13 +141,20 @@ fn relay(limits: &Limits, candidates: &[Candidate], free_bytes: u64) -> u64 {
 }
 
 fn total(candidates: &[Candidate]) -> u64 {
-    candidates.iter().fold(0, |sum, blob| sum.saturating_add(blob.bytes))
+    candidates
+        .iter()
+        .fold(0, |sum, blob| sum.saturating_add(blob.bytes))
 }
 
 /// By how many bytes the cache would be over one of its limits.
 fn excess(wanted: u64, candidates: &[Candidate], limits: &Limits, free_bytes: u64) -> u64 {
-    let over_size = total(candidates).saturating_add(wanted).saturating_sub(limits.max_bytes);
-    let over_free = limits.min_free_bytes.saturating_add(wanted).saturating_sub(free_bytes);
+    let over_size = total(candidates)
+        .saturating_add(wanted)
+        .saturating_sub(limits.max_bytes);
+    let over_free = limits
+        .min_free_bytes
+        .saturating_add(wanted)
+        .saturating_sub(free_bytes);
     over_size.max(over_free)
 }
 
@@ -155,32 +179,63 @@ mod tests {
     use darter_tracker::Digest;
     use proptest::prelude::*;
 
-    const LIMITS: Limits =
-        Limits { relay_bytes: 0, max_bytes: 100, min_free_bytes: 10, idle: Duration::from_secs(3600) };
+    const LIMITS: Limits = Limits {
+        relay_bytes: 0,
+        max_bytes: 100,
+        min_free_bytes: 10,
+        idle: Duration::from_secs(3600),
+    };
 
     fn blob(id: u8, bytes: u64, idle: u64, in_use: bool) -> Candidate {
         let task = TaskId::blob(Digest::Sha256([id; 32]));
-        Candidate { task, bytes, idle: Duration::from_secs(idle), in_use, pinned: false, void: false }
+        Candidate {
+            task,
+            bytes,
+            idle: Duration::from_secs(idle),
+            in_use,
+            pinned: false,
+            void: false,
+        }
     }
 
     fn ids(tasks: Vec<TaskId>) -> Vec<u8> {
-        tasks.iter().map(|task| task.digest().as_bytes()[0]).collect()
+        tasks
+            .iter()
+            .map(|task| task.digest().as_bytes()[0])
+            .collect()
     }
 
     #[test]
     fn a_pinned_blob_goes_only_when_others_fill_the_disk() {
-        let cache = || vec![Candidate { pinned: true, ..blob(1, 40, 9999, false) }, blob(2, 40, 100, false)];
+        let cache = || {
+            vec![
+                Candidate {
+                    pinned: true,
+                    ..blob(1, 40, 9999, false)
+                },
+                blob(2, 40, 100, false),
+            ]
+        };
         assert!(overdue(cache(), &LIMITS, 1000).is_empty());
         assert_eq!(room_for(60, cache(), &LIMITS, 1000).map(ids), Some(vec![2]));
         assert_eq!(room_for(61, cache(), &LIMITS, 1000), None);
-        let crowded = Limits { min_free_bytes: 100, ..LIMITS };
+        let crowded = Limits {
+            min_free_bytes: 100,
+            ..LIMITS
+        };
         assert_eq!(ids(overdue(cache(), &crowded, 60)), [2]);
         assert_eq!(ids(overdue(cache(), &crowded, 59)), [2, 1]);
     }
 
     #[test]
     fn the_least_recently_used_goes_first_and_only_as_much_as_needed() {
-        let cache = || vec![blob(1, 40, 5, false), blob(2, 40, 9, false), blob(3, 20, 50, true)];
+        let cache = || {
+            vec![
+                blob(1, 40, 5, false),
+                blob(2, 40, 9, false),
+                blob(3, 20, 50, true),
+            ]
+        };
         for (wanted, free, gone) in [
             (0, 1000, Some(vec![])),
             (1, 1000, Some(vec![2])),
@@ -194,13 +249,21 @@ mod tests {
             (80, 9, None),
             (u64::MAX, 1000, None),
         ] {
-            assert_eq!(room_for(wanted, cache(), &LIMITS, free).map(ids), gone, "{wanted} {free}");
+            assert_eq!(
+                room_for(wanted, cache(), &LIMITS, free).map(ids),
+                gone,
+                "{wanted} {free}"
+            );
         }
     }
 
     #[test]
     fn what_is_pulled_is_passed_on_by_a_disk_that_may_keep_nothing() {
-        let limits = Limits { relay_bytes: 50, min_free_bytes: 5000, ..LIMITS };
+        let limits = Limits {
+            relay_bytes: 50,
+            min_free_bytes: 5000,
+            ..LIMITS
+        };
         let cache = || vec![blob(1, 30, 59, false), blob(2, 10, 5, true)];
         for (wanted, free, gone) in [
             (10, 400, Some(vec![])),
@@ -216,21 +279,54 @@ mod tests {
             (60, 4000, Some(vec![])),
             (61, 4000, Some(vec![1])),
         ] {
-            assert_eq!(room_for(wanted, cache(), &limits, free).map(ids), gone, "{wanted} {free}");
+            assert_eq!(
+                room_for(wanted, cache(), &limits, free).map(ids),
+                gone,
+                "{wanted} {free}"
+            );
         }
         assert!(overdue(cache(), &limits, 400).is_empty());
-        let later = vec![blob(1, 30, 60, false), blob(2, 30, 59, false), blob(3, 30, 1, false)];
-        assert_eq!(ids(overdue(later, &limits, 400)), [1, 2], "there is room for one");
+        let later = vec![
+            blob(1, 30, 60, false),
+            blob(2, 30, 59, false),
+            blob(3, 30, 1, false),
+        ];
+        assert_eq!(
+            ids(overdue(later, &limits, 400)),
+            [1, 2],
+            "there is room for one"
+        );
     }
 
     #[test]
     fn idle_blobs_go_by_themselves() {
-        const LIMITS: Limits = Limits { idle: Duration::from_secs(60), ..super::tests::LIMITS };
-        let cache = vec![blob(1, 60, 61, false), blob(2, 60, 61, true), blob(3, 30, 60, false), blob(4, 30, 7, false)];
+        const LIMITS: Limits = Limits {
+            idle: Duration::from_secs(60),
+            ..super::tests::LIMITS
+        };
+        let cache = vec![
+            blob(1, 60, 61, false),
+            blob(2, 60, 61, true),
+            blob(3, 30, 60, false),
+            blob(4, 30, 7, false),
+        ];
         assert_eq!(ids(overdue(cache, &LIMITS, 1000)), [1, 3]);
-        let void = Candidate { void: true, ..blob(1, 0, 0, false) };
-        assert_eq!(ids(overdue(vec![void, blob(2, 30, 0, false)], &LIMITS, 1000)), [1]);
-        assert_eq!(ids(overdue(vec![blob(1, 60, 61, false), blob(2, 10, 1, false)], &LIMITS, 0)), [1]);
+        let void = Candidate {
+            void: true,
+            ..blob(1, 0, 0, false)
+        };
+        assert_eq!(
+            ids(overdue(vec![void, blob(2, 30, 0, false)], &LIMITS, 1000)),
+            [1]
+        );
+        assert_eq!(
+            ids(overdue(
+                vec![blob(1, 60, 61, false), blob(2, 10, 1, false)],
+                &LIMITS,
+                0
+            )),
+            [1]
+        );
     }
 
     proptest! {

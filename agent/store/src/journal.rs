@@ -54,7 +54,12 @@ pub(super) fn slot(piece: PieceIndex) -> u64 {
 }
 
 /// The record of a piece.
-pub(super) fn record(task: &TaskId, geometry: &Geometry, piece: PieceIndex, proof: &PieceProof) -> Vec<u8> {
+pub(super) fn record(
+    task: &TaskId,
+    geometry: &Geometry,
+    piece: PieceIndex,
+    proof: &PieceProof,
+) -> Vec<u8> {
     let fields = [
         &piece.0.to_le_bytes()[..],
         &proof.signer.epoch.to_le_bytes(),
@@ -67,7 +72,12 @@ pub(super) fn record(task: &TaskId, geometry: &Geometry, piece: PieceIndex, proo
 }
 
 /// What a piece's place holds; `None` if that is not a whole record of this piece.
-pub(super) fn read_record(task: &TaskId, geometry: &Geometry, piece: PieceIndex, bytes: &[u8]) -> Option<PieceProof> {
+pub(super) fn read_record(
+    task: &TaskId,
+    geometry: &Geometry,
+    piece: PieceIndex,
+    bytes: &[u8],
+) -> Option<PieceProof> {
     let bytes: &[u8; RECORD_BYTES] = bytes.try_into().ok()?;
     let mut rest = Reader(bytes);
     if u32::from_le_bytes(rest.take()?) != piece.0 || !sealed(task, geometry, bytes) {
@@ -75,13 +85,24 @@ pub(super) fn read_record(task: &TaskId, geometry: &Geometry, piece: PieceIndex,
     }
     let epoch = u64::from_le_bytes(rest.take()?);
     let digest = PieceDigest::from_bytes(rest.take()?);
-    let signer = Signer { public_key: rest.take()?, epoch, tag: rest.take()? };
+    let signer = Signer {
+        public_key: rest.take()?,
+        epoch,
+        tag: rest.take()?,
+    };
     Some(PieceProof::new(digest, signer, &rest.take()?))
 }
 
 /// Every whole record of a journal's bytes, in order.
-pub(super) fn read_records(task: &TaskId, geometry: &Geometry, bytes: &[u8]) -> Vec<(PieceIndex, PieceProof)> {
-    let slots = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks(RECORD_BYTES);
+pub(super) fn read_records(
+    task: &TaskId,
+    geometry: &Geometry,
+    bytes: &[u8],
+) -> Vec<(PieceIndex, PieceProof)> {
+    let slots = bytes
+        .get(HEADER_BYTES..)
+        .unwrap_or_default()
+        .chunks(RECORD_BYTES);
     (0..geometry.pieces())
         .map(PieceIndex)
         .zip(slots)
@@ -134,14 +155,21 @@ mod tests {
     use proptest::prelude::*;
 
     fn proof(seed: u8) -> PieceProof {
-        let signer = Signer { public_key: [seed; 32], epoch: u64::from(seed) << 40, tag: [seed ^ 1; 16] };
+        let signer = Signer {
+            public_key: [seed; 32],
+            epoch: u64::from(seed) << 40,
+            tag: [seed ^ 1; 16],
+        };
         PieceProof::new(PieceDigest::of(&[seed]), signer, &[seed ^ 2; 64])
     }
 
     fn cut(pieces: u32) -> (TaskId, Geometry) {
         let size = PieceSize::new(PieceSize::MIN_BYTES).unwrap();
         let length = u64::from(pieces) * u64::from(size.bytes());
-        (TaskId::blob(Digest::Sha256([7; 32])), Geometry::new(length, size).unwrap())
+        (
+            TaskId::blob(Digest::Sha256([7; 32])),
+            Geometry::new(length, size).unwrap(),
+        )
     }
 
     #[test]
@@ -149,8 +177,14 @@ mod tests {
         let (task, geometry) = cut(3);
         let bytes = header(&task, &geometry);
         assert_eq!(read_header(&task, &bytes), Some(geometry));
-        assert_eq!(read_header(&TaskId::blob(Digest::Sha256([8; 32])), &bytes), None);
-        assert_eq!(read_header(&TaskId::blob(Digest::Sha512([7; 64])), &bytes), None);
+        assert_eq!(
+            read_header(&TaskId::blob(Digest::Sha256([8; 32])), &bytes),
+            None
+        );
+        assert_eq!(
+            read_header(&TaskId::blob(Digest::Sha512([7; 64])), &bytes),
+            None
+        );
         for at in 0..bytes.len() {
             let mut torn = bytes.clone();
             torn[at] ^= 1;
@@ -165,7 +199,10 @@ mod tests {
         let mut bytes = header(&task, &geometry);
         bytes.extend([0; RECORD_BYTES]);
         bytes.extend(record(&task, &geometry, PieceIndex(1), &proof(9)));
-        assert_eq!(read_records(&task, &geometry, &bytes), vec![(PieceIndex(1), proof(9))]);
+        assert_eq!(
+            read_records(&task, &geometry, &bytes),
+            vec![(PieceIndex(1), proof(9))]
+        );
         let moved = record(&task, &geometry, PieceIndex(1), &proof(9));
         assert_eq!(read_record(&task, &geometry, PieceIndex(0), &moved), None);
     }

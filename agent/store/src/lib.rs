@@ -109,9 +109,15 @@ pub struct Settings {
 
 impl Settings {
     fn limits(&self, total_bytes: u64) -> Limits {
-        let [max_bytes, min_free_bytes] = [self.max_size, self.min_free].map(|space| space.bytes(total_bytes));
+        let [max_bytes, min_free_bytes] =
+            [self.max_size, self.min_free].map(|space| space.bytes(total_bytes));
         let relay_bytes = if max_bytes == 0 { 0 } else { self.relay_bytes };
-        Limits { relay_bytes, max_bytes, min_free_bytes, idle: self.idle }
+        Limits {
+            relay_bytes,
+            max_bytes,
+            min_free_bytes,
+            idle: self.idle,
+        }
     }
 }
 
@@ -163,8 +169,14 @@ struct Context {
 
 impl Context {
     /// Runs `work` on a blocking thread, for whose end a closing store waits.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, StoreError> {
-        self.jobs.spawn_blocking(work).await.map_err(|_| StoreError::Stopped)
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        self.jobs
+            .spawn_blocking(work)
+            .await
+            .map_err(|_| StoreError::Stopped)
     }
 }
 
@@ -245,7 +257,14 @@ impl Store {
         self.make_room(geometry.length())?;
         drop(Files::create(&self.context.directory, *task, geometry)?);
         let held = Bitmap::new(geometry.pieces());
-        let blob = Arc::new(Blob::new(&self.context, *task, geometry, held, Place::Partial, Duration::ZERO));
+        let blob = Arc::new(Blob::new(
+            &self.context,
+            *task,
+            geometry,
+            held,
+            Place::Partial,
+            Duration::ZERO,
+        ));
         lock(&self.index).insert(*task, Arc::clone(&blob));
         Ok(blob)
     }
@@ -270,7 +289,11 @@ impl Store {
                 Some(_) => removal = Removal::Done,
                 None => {}
             }
-            if removal == Removal::Done { vec![*task] } else { Vec::new() }
+            if removal == Removal::Done {
+                vec![*task]
+            } else {
+                Vec::new()
+            }
         };
         self.evict(choose, Instant::now());
         removal
@@ -285,8 +308,12 @@ impl Store {
     #[must_use]
     pub fn may_pin(&self, bytes: u64) -> bool {
         let (limits, free_bytes) = self.limits();
-        let held: u64 = lock(&self.index).values().map(|blob| blob.allocated_bytes()).sum();
-        bytes <= limits.max_bytes / 2 && bytes.saturating_add(limits.min_free_bytes) <= free_bytes.saturating_add(held)
+        let held: u64 = lock(&self.index)
+            .values()
+            .map(|blob| blob.allocated_bytes())
+            .sum();
+        bytes <= limits.max_bytes / 2
+            && bytes.saturating_add(limits.min_free_bytes) <= free_bytes.saturating_add(held)
     }
 
     /// Whether readers get nothing of a blob before all of it has matched its digest.
@@ -299,14 +326,18 @@ impl Store {
     #[must_use]
     pub fn tasks(&self) -> Vec<(TaskId, Geometry, Bitmap)> {
         let index = lock(&self.index);
-        let tasks = index.values().map(|blob| (*blob.task(), *blob.geometry(), blob.held()));
+        let tasks = index
+            .values()
+            .map(|blob| (*blob.task(), *blob.geometry(), blob.held()));
         tasks.filter(|(_, _, held)| !held.is_empty()).collect()
     }
 
     /// The cut of one of them and its pieces, which is no use of it.
     #[must_use]
     pub fn look(&self, task: &TaskId) -> Option<(Geometry, Bitmap)> {
-        lock(&self.index).get(task).map(|blob| (*blob.geometry(), blob.held()))
+        lock(&self.index)
+            .get(task)
+            .map(|blob| (*blob.geometry(), blob.held()))
     }
 
     /// The tasks that are evicted, or whose files were removed from outside, from now on.
@@ -319,7 +350,12 @@ impl Store {
     pub async fn sweep(self: &Arc<Self>) {
         let store = Arc::clone(self);
         // It fails only when the runtime is shutting down.
-        drop(self.context.jobs.spawn_blocking(move || store.sweep_at(Instant::now())).await);
+        drop(
+            self.context
+                .jobs
+                .spawn_blocking(move || store.sweep_at(Instant::now()))
+                .await,
+        );
     }
 
     /// [`Self::sweep`] as if it were `now`. Blocking.
@@ -335,7 +371,10 @@ impl Store {
         self.note_room();
         self.note_uses();
         let (limits, free_bytes) = self.limits();
-        self.evict(|candidates| evict::overdue(candidates, &limits, free_bytes), now);
+        self.evict(
+            |candidates| evict::overdue(candidates, &limits, free_bytes),
+            now,
+        );
     }
 
     /// Ends what runs in the background and waits for it; of whole blobs whose syncing was put off, no more are begun with after some
@@ -350,7 +389,9 @@ impl Store {
     /// The blob that is there already, if it can be gone on with; one that cannot and that nobody uses is removed.
     fn resume(&self, task: &TaskId, geometry: Geometry) -> Result<Option<Arc<Blob>>, StoreError> {
         let mut index = lock(&self.index);
-        let Some(blob) = index.get(task) else { return Ok(None) };
+        let Some(blob) = index.get(task) else {
+            return Ok(None);
+        };
         let held = *blob.geometry();
         let outcome = blob.look(|state| state.outcome());
         if outcome == Outcome::Poisoned {
@@ -361,7 +402,8 @@ impl Store {
             self.take_out(task);
             return Ok(None);
         }
-        if held == geometry || (outcome == Outcome::Complete && held.length() == geometry.length()) {
+        if held == geometry || (outcome == Outcome::Complete && held.length() == geometry.length())
+        {
             return Ok(Some(Arc::clone(blob)));
         }
         if outcome == Outcome::Complete || in_use(blob) {
@@ -377,7 +419,11 @@ impl Store {
     /// The limits, and the bytes that are free, on the disk as it is now: it may have been mounted, or have grown, since the
     /// start. One that does not say how large it is counts as endless and empty.
     fn limits(&self) -> (Limits, u64) {
-        let (total_bytes, free_bytes) = self.context.directory.size().unwrap_or((u64::MAX, u64::MAX));
+        let (total_bytes, free_bytes) = self
+            .context
+            .directory
+            .size()
+            .unwrap_or((u64::MAX, u64::MAX));
         (self.context.settings.limits(total_bytes), free_bytes)
     }
 
@@ -396,7 +442,11 @@ impl Store {
         if fits {
             return Ok(());
         }
-        let Limits { max_bytes, min_free_bytes, .. } = limits;
+        let Limits {
+            max_bytes,
+            min_free_bytes,
+            ..
+        } = limits;
         let reason = format!(
             "cache.max_size is {}; {} are free on the disk of {}, of which cache.min_free leaves {} to others",
             Size(max_bytes),
@@ -404,7 +454,10 @@ impl Store {
             self.context.directory.path().display(),
             Size(min_free_bytes)
         );
-        Err(StoreError::Full { bytes: wanted, reason })
+        Err(StoreError::Full {
+            bytes: wanted,
+            reason,
+        })
     }
 
     /// Evicts those that `choose` names. The disk is locked.
@@ -423,7 +476,10 @@ impl Store {
                 void: blob.look(|state| state.outcome()) == Outcome::Poisoned,
             });
             let chosen = choose(candidates.collect());
-            chosen.iter().filter_map(|task| index.remove(task)).collect()
+            chosen
+                .iter()
+                .filter_map(|task| index.remove(task))
+                .collect()
         };
         for blob in gone {
             self.erase(&blob);
@@ -449,7 +505,8 @@ impl Store {
         let used: Vec<_> = {
             let index = lock(&self.index);
             let used = index.values().filter(|blob| blob.look(State::take_used));
-            used.map(|blob| (*blob.task(), blob.look(|state| state.place))).collect()
+            used.map(|blob| (*blob.task(), blob.look(|state| state.place)))
+                .collect()
         };
         for (task, place) in used {
             let noted = self
@@ -472,12 +529,16 @@ impl Store {
     /// Whether blobs are being written.
     pub fn is_fetching(&self) -> bool {
         let index = lock(&self.index);
-        index.values().any(|blob| in_use(blob) && blob.look(|state| state.outcome()) == Outcome::Incomplete)
+        index
+            .values()
+            .any(|blob| in_use(blob) && blob.look(|state| state.outcome()) == Outcome::Incomplete)
     }
 
     /// Whether `blob` is the one that is known under its name.
     fn knows(&self, blob: &Blob) -> bool {
-        lock(&self.index).get(blob.task()).is_some_and(|known| std::ptr::eq(Arc::as_ptr(known), blob))
+        lock(&self.index)
+            .get(blob.task())
+            .is_some_and(|known| std::ptr::eq(Arc::as_ptr(known), blob))
     }
 }
 
@@ -489,7 +550,9 @@ impl Drop for Store {
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Store").field("settings", &self.context.settings).finish_non_exhaustive()
+        f.debug_struct("Store")
+            .field("settings", &self.context.settings)
+            .finish_non_exhaustive()
     }
 }
 

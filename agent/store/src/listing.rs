@@ -18,7 +18,11 @@ pub(super) struct Pair {
 
 impl Pair {
     fn add(&mut self, is_journal: bool) {
-        if is_journal { self.journal = true } else { self.bytes = true }
+        if is_journal {
+            self.journal = true
+        } else {
+            self.bytes = true
+        }
     }
 }
 
@@ -37,7 +41,11 @@ pub(super) fn scan(directory: &Directory) -> Result<BTreeMap<Digest, Found>, Sto
         files(folder, algorithm, suffix).map_err(|error| StoreError::unreadable(folder, error))
     };
     for algorithm in ALGORITHMS {
-        for (digest, is_journal) in read(&directory.path().join("partial").join(algorithm), algorithm, ".journal")? {
+        for (digest, is_journal) in read(
+            &directory.path().join("partial").join(algorithm),
+            algorithm,
+            ".journal",
+        )? {
             found.entry(digest).or_default().partial.add(is_journal);
         }
         for prefix in (0..=u8::MAX).map(|byte| format!("{byte:02x}")) {
@@ -67,7 +75,12 @@ fn digests(top: &Path, suffix: &str) -> io::Result<Vec<Digest>> {
     let mut found = Vec::new();
     for algorithm in ALGORITHMS {
         let files = files(&top.join(algorithm), algorithm, suffix)?;
-        found.extend(files.into_iter().filter(|(_, has_suffix)| *has_suffix).map(|(digest, _)| digest));
+        found.extend(
+            files
+                .into_iter()
+                .filter(|(_, has_suffix)| *has_suffix)
+                .map(|(digest, _)| digest),
+        );
     }
     Ok(found)
 }
@@ -84,7 +97,9 @@ fn files(folder: &Path, algorithm: &str, suffix: &str) -> io::Result<Vec<(Digest
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        let (hex, has_suffix) = name.strip_suffix(suffix).map_or((&*name, false), |hex| (hex, true));
+        let (hex, has_suffix) = name
+            .strip_suffix(suffix)
+            .map_or((&*name, false), |hex| (hex, true));
         match format!("{algorithm}:{hex}").parse() {
             Ok(digest) if entry.file_type()?.is_file() => found.push((digest, has_suffix)),
             _ => tracing::debug!(path = %entry.path().display(), "this is no blob's file"),

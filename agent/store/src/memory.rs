@@ -48,7 +48,10 @@ impl Memory {
         Self {
             bytes_max,
             named: AtomicU64::new(0),
-            shelf: Mutex::new(Shelf { pieces: LruCache::unbounded(), bytes: 0 }),
+            shelf: Mutex::new(Shelf {
+                pieces: LruCache::unbounded(),
+                bytes: 0,
+            }),
         }
     }
 
@@ -65,7 +68,13 @@ impl Memory {
         }
         let mut shelf = lock(&self.shelf);
         let key = (blob, piece.piece());
-        let before = shelf.pieces.put(key, Kept { piece, used: Instant::now() });
+        let before = shelf.pieces.put(
+            key,
+            Kept {
+                piece,
+                used: Instant::now(),
+            },
+        );
         shelf.bytes += bytes;
         shelf.bytes -= before.map_or(0, |kept| kept.bytes());
         while shelf.bytes > self.bytes_max && shelf.drop_oldest() {}
@@ -87,7 +96,12 @@ impl Memory {
     /// Nothing more of a blob is needed from here.
     pub(super) fn forget_all(&self, blob: BlobId) {
         let mut shelf = lock(&self.shelf);
-        let keys: Vec<_> = shelf.pieces.iter().map(|(key, _)| *key).filter(|(of, _)| *of == blob).collect();
+        let keys: Vec<_> = shelf
+            .pieces
+            .iter()
+            .map(|(key, _)| *key)
+            .filter(|(of, _)| *of == blob)
+            .collect();
         for key in keys {
             shelf.drop_one(&key);
         }

@@ -48,8 +48,15 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn new(task: TaskId, geometry: Geometry, (bytes, journal): (File, File), left: &Arc<Left>) -> Self {
-        let (checked, since) = left.take(&bytes).unwrap_or_else(|| (Bitmap::new(geometry.pieces()), Instant::now()));
+    pub(super) fn new(
+        task: TaskId,
+        geometry: Geometry,
+        (bytes, journal): (File, File),
+        left: &Arc<Left>,
+    ) -> Self {
+        let (checked, since) = left
+            .take(&bytes)
+            .unwrap_or_else(|| (Bitmap::new(geometry.pieces()), Instant::now()));
         Self {
             task,
             geometry,
@@ -63,19 +70,38 @@ impl Files {
     }
 
     /// Opens what a former run has left of a blob; `None` if its journal is torn, or of another version or task.
-    pub(super) fn found(directory: &Directory, place: Place, digest: Digest) -> io::Result<Option<Self>> {
+    pub(super) fn found(
+        directory: &Directory,
+        place: Place,
+        digest: Digest,
+    ) -> io::Result<Option<Self>> {
         let (task, pair) = (TaskId::blob(digest), directory.open_pair(place, &digest)?);
-        let geometry = journal::read_header(&task, &read_journal(&pair.1, journal::HEADER_BYTES as u64)?);
+        let geometry =
+            journal::read_header(&task, &read_journal(&pair.1, journal::HEADER_BYTES as u64)?);
         Ok(geometry.map(|geometry| Self::new(task, geometry, pair, &Arc::default())))
     }
 
     /// Makes the files of a new partial and takes the room for all of its bytes, so that a disk that is too small says so
     /// before the first byte and not in the middle.
-    pub(super) fn create(directory: &Directory, task: TaskId, geometry: Geometry) -> Result<Self, StoreError> {
+    pub(super) fn create(
+        directory: &Directory,
+        task: TaskId,
+        geometry: Geometry,
+    ) -> Result<Self, StoreError> {
         let length = geometry.length();
-        let failed = |source| StoreError::writing(directory.path(), "making the files", length, source);
-        let files = Self::new(task, geometry, directory.create_pair(task.digest()).map_err(failed)?, &Arc::default());
-        let outcome = files.allocate().and_then(|()| files.journal.write_all_at(&journal::header(&task, &geometry), 0));
+        let failed =
+            |source| StoreError::writing(directory.path(), "making the files", length, source);
+        let files = Self::new(
+            task,
+            geometry,
+            directory.create_pair(task.digest()).map_err(failed)?,
+            &Arc::default(),
+        );
+        let outcome = files.allocate().and_then(|()| {
+            files
+                .journal
+                .write_all_at(&journal::header(&task, &geometry), 0)
+        });
         if let Err(source) = outcome {
             if let Err(error) = directory.remove(Place::Partial, task.digest()) {
                 tracing::warn!(%task, %error, "a file of the cache was left behind");
@@ -117,14 +143,20 @@ impl Files {
     }
 
     /// The `length` bytes at `offset`, a chunk at most, if the kernel has all of them in memory: never waits for the disk.
-    pub(super) fn read_cached(&self, buffers: &Arc<Buffers>, offset: u64, length: usize) -> Option<Bytes> {
+    pub(super) fn read_cached(
+        &self,
+        buffers: &Arc<Buffers>,
+        offset: u64,
+        length: usize,
+    ) -> Option<Bytes> {
         buffers.filled(length, |into| cached(&self.bytes, into, offset))
     }
 
     /// Writes a piece's bytes, then its record. One at a time.
     pub(super) fn write(&self, verified: &VerifiedPiece) -> io::Result<()> {
         let piece = verified.piece();
-        self.bytes.write_all_at(verified.bytes(), self.geometry.offset(piece))?;
+        self.bytes
+            .write_all_at(verified.bytes(), self.geometry.offset(piece))?;
         let record = journal::record(&self.task, &self.geometry, piece, verified.proof());
         self.journal.write_all_at(&record, journal::slot(piece))?;
         lock(&self.checked).insert(piece);
@@ -134,8 +166,16 @@ impl Files {
     /// Who vouches for a piece; `None` if the journal does not know it.
     pub(super) fn proof(&self, piece: PieceIndex) -> io::Result<Option<PieceProof>> {
         let mut record = [0; journal::RECORD_BYTES];
-        match self.journal.read_exact_at(&mut record, journal::slot(piece)) {
-            Ok(()) => Ok(journal::read_record(&self.task, &self.geometry, piece, &record)),
+        match self
+            .journal
+            .read_exact_at(&mut record, journal::slot(piece))
+        {
+            Ok(()) => Ok(journal::read_record(
+                &self.task,
+                &self.geometry,
+                piece,
+                &record,
+            )),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             Err(error) => Err(error),
         }
@@ -145,7 +185,9 @@ impl Files {
     pub(super) fn proof_cached(&self, piece: PieceIndex) -> Option<PieceProof> {
         let mut record = [0; journal::RECORD_BYTES];
         let there = cached(&self.journal, &mut record, journal::slot(piece));
-        there.then(|| journal::read_record(&self.task, &self.geometry, piece, &record)).flatten()
+        there
+            .then(|| journal::read_record(&self.task, &self.geometry, piece, &record))
+            .flatten()
     }
 
     /// Every piece that the journal knows.
@@ -157,7 +199,8 @@ impl Files {
     /// Forgets a piece.
     pub(super) fn forget(&self, piece: PieceIndex) -> io::Result<()> {
         lock(&self.checked).remove(piece);
-        self.journal.write_all_at(&[0; journal::RECORD_BYTES], journal::slot(piece))
+        self.journal
+            .write_all_at(&[0; journal::RECORD_BYTES], journal::slot(piece))
     }
 
     /// Whether a piece's bytes on disk are known to match since the files were opened.
@@ -179,7 +222,12 @@ impl Files {
     pub(super) fn let_go(&self, piece: PieceIndex) {
         let length = NonZeroU64::new(u64::from(self.geometry.piece_length(piece)));
         // It is a hint.
-        let _ = rustix::fs::fadvise(&self.bytes, self.geometry.offset(piece), length, Advice::DontNeed);
+        let _ = rustix::fs::fadvise(
+            &self.bytes,
+            self.geometry.offset(piece),
+            length,
+            Advice::DontNeed,
+        );
     }
 
     /// Makes both files durable.
@@ -205,7 +253,8 @@ impl Files {
 impl Drop for Files {
     fn drop(&mut self) {
         if !self.suspect.load(Ordering::Relaxed) {
-            self.left.put(&self.bytes, lock(&self.checked).clone(), self.since);
+            self.left
+                .put(&self.bytes, lock(&self.checked).clone(), self.since);
         }
     }
 }
@@ -228,13 +277,22 @@ type Stamp = (u64, SystemTime);
 impl Left {
     fn put(&self, file: &File, pieces: Bitmap, since: Instant) {
         // File systems count time in ticks: within one, another change would not show.
-        let settled = stamp(file).filter(|(_, changed)| changed.elapsed().is_ok_and(|ago| ago > TICK));
-        *lock(&self.0) = settled.map(|file| Compared { pieces, file, since });
+        let settled =
+            stamp(file).filter(|(_, changed)| changed.elapsed().is_ok_and(|ago| ago > TICK));
+        *lock(&self.0) = settled.map(|file| Compared {
+            pieces,
+            file,
+            since,
+        });
     }
 
     /// What still counts for this file, and since when.
     fn take(&self, file: &File) -> Option<(Bitmap, Instant)> {
-        let Compared { pieces, file: before, since } = lock(&self.0).take()?;
+        let Compared {
+            pieces,
+            file: before,
+            since,
+        } = lock(&self.0).take()?;
         (since.elapsed() < COMPARED_FOR && stamp(file) == Some(before)).then_some((pieces, since))
     }
 }
@@ -247,7 +305,12 @@ fn stamp(file: &File) -> Option<Stamp> {
 /// Reads into the whole of `into`, if the kernel has all of it in memory, and this file system can say so.
 fn cached(file: &File, into: &mut [u8], offset: u64) -> bool {
     let length = into.len();
-    let read = rustix::io::preadv2(file, &mut [IoSliceMut::new(into)], offset, ReadWriteFlags::NOWAIT);
+    let read = rustix::io::preadv2(
+        file,
+        &mut [IoSliceMut::new(into)],
+        offset,
+        ReadWriteFlags::NOWAIT,
+    );
     read.is_ok_and(|count| count == length)
 }
 

@@ -37,7 +37,11 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<Files>, generation: u64) ->
         publish(blob, files);
     } else {
         // The store's tracker owns the job.
-        blob.context.jobs.spawn(publish_later(blob.context.clone(), Arc::downgrade(blob), Arc::clone(files)));
+        blob.context.jobs.spawn(publish_later(
+            blob.context.clone(),
+            Arc::downgrade(blob),
+            Arc::clone(files),
+        ));
     }
     true
 }
@@ -49,7 +53,10 @@ async fn publish_later(context: Arc<Context>, blob: Weak<Blob>, files: Arc<Files
     let until = Instant::now() + context.settings.put_off;
     while Instant::now() < until && !context.stopping.load(Ordering::Relaxed) {
         tokio::time::sleep(LOOK).await;
-        let others_come = context.store.upgrade().is_some_and(|store| store.is_fetching());
+        let others_come = context
+            .store
+            .upgrade()
+            .is_some_and(|store| store.is_fetching());
         if !others_come || blob.strong_count() == 0 {
             break;
         }
@@ -60,7 +67,11 @@ async fn publish_later(context: Arc<Context>, blob: Weak<Blob>, files: Arc<Files
     }
     // One after the other: the disk has others to serve.
     let _turn = context.publishing.lock().await;
-    if context.closing.get().is_some_and(|since| since.elapsed() >= CLOSING_MAX) {
+    if context
+        .closing
+        .get()
+        .is_some_and(|since| since.elapsed() >= CLOSING_MAX)
+    {
         return;
     }
     let published = context.jobs.spawn_blocking(move || {
@@ -78,7 +89,9 @@ fn publish(blob: &Blob, files: &Files) {
         blob.look(|state| state.suspect = true);
         files.distrust();
     });
-    if let Err(error) = synced.and_then(|()| relocate(blob, Outcome::Complete, Place::Partial, Place::Blobs)) {
+    if let Err(error) =
+        synced.and_then(|()| relocate(blob, Outcome::Complete, Place::Partial, Place::Blobs))
+    {
         // It is served from where it is; after a restart it is hashed and published again.
         tracing::warn!(task = %blob.task(), %error, "a blob that matched its digest could not be published");
     }
@@ -129,7 +142,10 @@ pub(super) fn poison(blob: &Arc<Blob>, files: &Files, generation: u64) -> bool {
     blob.context.memory.forget_all(blob.id);
     tracing::warn!(task = %blob.task(), "a blob does not match its digest");
     if blob.is_current()
-        && let Err(error) = blob.context.directory.remove(Place::Partial, blob.task().digest())
+        && let Err(error) = blob
+            .context
+            .directory
+            .remove(Place::Partial, blob.task().digest())
     {
         tracing::warn!(task = %blob.task(), %error, "a file of the cache was left behind");
     }
@@ -158,7 +174,9 @@ pub(super) fn lose(blob: &Blob, files: &Files, piece: PieceIndex) {
 
 fn demote(blob: &Blob) -> std::io::Result<()> {
     if blob.is_borrowed() {
-        return Err(std::io::Error::other("its bytes are the container runtime's"));
+        return Err(std::io::Error::other(
+            "its bytes are the container runtime's",
+        ));
     }
     relocate(blob, Outcome::Incomplete, Place::Blobs, Place::Partial)
 }

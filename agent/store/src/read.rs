@@ -80,7 +80,9 @@ impl Reader {
         while !self.ahead.is_empty() {
             let waiting: u64 = self.ahead.iter().map(|bytes| bytes.len() as u64).sum();
             let start = self.offset - waiting;
-            let stored = self.stored(self.blob.geometry().piece_at(start), start, self.offset).await?;
+            let stored = self
+                .stored(self.blob.geometry().piece_at(start), start, self.offset)
+                .await?;
             let mut rest = &stored[..];
             for given in &mut self.ahead {
                 let (compared, others) = rest.split_at(given.len().min(rest.len()));
@@ -98,9 +100,13 @@ impl Reader {
     /// waits for the whole.
     #[must_use]
     pub fn may_run_ahead(&self) -> bool {
-        let begun = self.ahead.is_empty() || self.blob.geometry().piece_at(self.offset - 1) == self.position();
+        let begun = self.ahead.is_empty()
+            || self.blob.geometry().piece_at(self.offset - 1) == self.position();
         let withheld = self.from_start && self.position() == self.blob.geometry().last();
-        begun && self.offset < self.end && !withheld && !self.blob.context.settings.verify_before_stream
+        begun
+            && self.offset < self.end
+            && !withheld
+            && !self.blob.context.settings.verify_before_stream
     }
 
     /// Takes bytes that follow the [offset](Self::offset), from the piece there, and gives those of them that are in the range.
@@ -113,16 +119,35 @@ impl Reader {
     }
 
     /// Bytes of `piece` from `start` on, but none from `end` on, once they are there.
-    async fn stored(&mut self, piece: PieceIndex, start: u64, end: u64) -> Result<Bytes, StoreError> {
+    async fn stored(
+        &mut self,
+        piece: PieceIndex,
+        start: u64,
+        end: u64,
+    ) -> Result<Bytes, StoreError> {
         let files = self.files().await?;
         loop {
             self.progress.borrow_and_update();
             let Some(lost) = self.admit(piece)? else {
-                self.progress.changed().await.map_err(|_| StoreError::Gone)?;
+                self.progress
+                    .changed()
+                    .await
+                    .map_err(|_| StoreError::Gone)?;
                 continue;
             };
-            let remembered = self.blob.remembered(piece).map(|it| it.range(self.blob.geometry(), start, end - start));
-            let at_hand = || verify::at_hand(&files, &self.blob.context.buffers, piece, start, end - start);
+            let remembered = self
+                .blob
+                .remembered(piece)
+                .map(|it| it.range(self.blob.geometry(), start, end - start));
+            let at_hand = || {
+                verify::at_hand(
+                    &files,
+                    &self.blob.context.buffers,
+                    piece,
+                    start,
+                    end - start,
+                )
+            };
             let chunk = match remembered.or_else(at_hand) {
                 Some(range) => range.into_bytes(),
                 None => self.elsewhere(&files, piece, start, end - start).await?,
@@ -137,7 +162,11 @@ impl Reader {
     /// The piece that is read or waited for; the last one of the range at its end.
     #[must_use]
     pub fn position(&self) -> PieceIndex {
-        let offset = if self.offset >= self.end { self.end.saturating_sub(1) } else { self.offset };
+        let offset = if self.offset >= self.end {
+            self.end.saturating_sub(1)
+        } else {
+            self.offset
+        };
         self.blob.geometry().piece_at(offset)
     }
 
@@ -163,10 +192,12 @@ impl Reader {
     ) -> Result<Bytes, StoreError> {
         let (blob, files) = (Arc::clone(&self.blob), Arc::clone(files));
         let chunk = self.blob.context.blocking(move || {
-            verify::range(&files, piece, offset, left).map(VerifiedRange::into_bytes).map_err(|_| {
-                publish::lose(&blob, &files, piece);
-                StoreError::Lost
-            })
+            verify::range(&files, piece, offset, left)
+                .map(VerifiedRange::into_bytes)
+                .map_err(|_| {
+                    publish::lose(&blob, &files, piece);
+                    StoreError::Lost
+                })
         });
         chunk.await?
     }

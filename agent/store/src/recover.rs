@@ -35,8 +35,14 @@ enum Verdict {
 }
 
 fn judge(found: &Found) -> Verdict {
-    const BOTH: Pair = Pair { bytes: true, journal: true };
-    let other = |pair: Pair| Pair { bytes: !pair.bytes, journal: !pair.journal };
+    const BOTH: Pair = Pair {
+        bytes: true,
+        journal: true,
+    };
+    let other = |pair: Pair| Pair {
+        bytes: !pair.bytes,
+        journal: !pair.journal,
+    };
     match found {
         Found { blobs: BOTH, .. } => Verdict::Published,
         Found { partial: BOTH, .. } => Verdict::Partial,
@@ -67,9 +73,19 @@ pub(super) fn recover(context: &Arc<Context>) -> Result<BTreeMap<TaskId, Arc<Blo
         }
     }
     // Time counts from the last use of anything, so that neither a night's rest nor a jump of the clock ages the cache.
-    let newest = kept.iter().map(|blob| blob.used).max().unwrap_or(SystemTime::UNIX_EPOCH);
+    let newest = kept
+        .iter()
+        .map(|blob| blob.used)
+        .max()
+        .unwrap_or(SystemTime::UNIX_EPOCH);
     let mut index = BTreeMap::new();
-    for Kept { files, held, place, used } in kept {
+    for Kept {
+        files,
+        held,
+        place,
+        used,
+    } in kept
+    {
         if place == Place::Partial {
             for _ in held.iter() {
                 context.metrics.piece(PieceOrigin::Disk);
@@ -82,10 +98,17 @@ pub(super) fn recover(context: &Arc<Context>) -> Result<BTreeMap<TaskId, Arc<Blo
     Ok(index)
 }
 
-fn inspect(directory: &Directory, digest: Digest, found: &Found, deadline: Instant) -> io::Result<Option<Kept>> {
+fn inspect(
+    directory: &Directory,
+    digest: Digest,
+    found: &Found,
+    deadline: Instant,
+) -> io::Result<Option<Kept>> {
     let verdict = judge(found);
     if verdict == Verdict::HalfMoved {
-        directory.relocate(Place::Partial, Place::Blobs, &digest)?.sync()?;
+        directory
+            .relocate(Place::Partial, Place::Blobs, &digest)?
+            .sync()?;
     }
     let (place, other) = match verdict {
         Verdict::Published | Verdict::HalfMoved => (Place::Blobs, Place::Partial),
@@ -96,13 +119,20 @@ fn inspect(directory: &Directory, digest: Digest, found: &Found, deadline: Insta
             return Ok(None);
         }
     };
-    let rest = if other == Place::Partial { found.partial } else { found.blobs };
+    let rest = if other == Place::Partial {
+        found.partial
+    } else {
+        found.blobs
+    };
     // Nothing can be removed from a read-only disk, but what is published there can be read.
     if verdict != Verdict::HalfMoved && rest != Pair::default() {
         directory.remove(other, &digest)?;
     }
-    let kept =
-        if place == Place::Partial { partial(directory, digest, deadline) } else { published(directory, digest) };
+    let kept = if place == Place::Partial {
+        partial(directory, digest, deadline)
+    } else {
+        published(directory, digest)
+    };
     let kept = kept?;
     if kept.is_none() {
         directory.remove(place, &digest)?;
@@ -111,16 +141,25 @@ fn inspect(directory: &Directory, digest: Digest, found: &Found, deadline: Insta
 }
 
 fn published(directory: &Directory, digest: Digest) -> io::Result<Option<Kept>> {
-    let Some(files) = Files::found(directory, Place::Blobs, digest)? else { return Ok(None) };
+    let Some(files) = Files::found(directory, Place::Blobs, digest)? else {
+        return Ok(None);
+    };
     if files.length()? != files.geometry.length() {
         return Ok(None);
     }
     let (held, used) = (Bitmap::full(files.geometry.pieces()), files.used()?);
-    Ok(Some(Kept { files, held, place: Place::Blobs, used }))
+    Ok(Some(Kept {
+        files,
+        held,
+        place: Place::Blobs,
+        used,
+    }))
 }
 
 fn partial(directory: &Directory, digest: Digest, deadline: Instant) -> io::Result<Option<Kept>> {
-    let Some(files) = Files::found(directory, Place::Partial, digest)? else { return Ok(None) };
+    let Some(files) = Files::found(directory, Place::Partial, digest)? else {
+        return Ok(None);
+    };
     let used = files.used()?;
     if let Err(error) = files.allocate() {
         tracing::warn!(%digest, %error, "the rest of a partial blob has no room on the disk");
@@ -141,7 +180,12 @@ fn partial(directory: &Directory, digest: Digest, deadline: Instant) -> io::Resu
     if held.is_empty() {
         return Ok(None);
     }
-    Ok(Some(Kept { files, held, place: Place::Partial, used }))
+    Ok(Some(Kept {
+        files,
+        held,
+        place: Place::Partial,
+        used,
+    }))
 }
 
 #[cfg(test)]
@@ -150,7 +194,10 @@ mod tests {
 
     #[test]
     fn every_combination_of_files_is_judged() {
-        let pair = |bits: u8| Pair { bytes: bits & 1 != 0, journal: bits & 2 != 0 };
+        let pair = |bits: u8| Pair {
+            bytes: bits & 1 != 0,
+            journal: bits & 2 != 0,
+        };
         for partial in 0..4 {
             for blobs in 0..4 {
                 let expected = match (partial, blobs) {
@@ -159,7 +206,14 @@ mod tests {
                     (1, 2) | (2, 1) => Verdict::HalfMoved,
                     _ => Verdict::Rubbish,
                 };
-                assert_eq!(judge(&Found { partial: pair(partial), blobs: pair(blobs) }), expected, "{partial} {blobs}");
+                assert_eq!(
+                    judge(&Found {
+                        partial: pair(partial),
+                        blobs: pair(blobs)
+                    }),
+                    expected,
+                    "{partial} {blobs}"
+                );
             }
         }
     }

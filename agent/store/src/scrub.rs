@@ -22,7 +22,9 @@ impl Store {
     /// Compares the blob whose turn came longest ago, if that is `every` or more; tells whether there was one. What is read counts
     /// towards `limit`.
     pub async fn scrub(&self, every: Duration, limit: &RateLimit) -> bool {
-        let Some(blob) = self.stale(every) else { return false };
+        let Some(blob) = self.stale(every) else {
+            return false;
+        };
         let mut piece = PieceIndex(0);
         loop {
             limit.clear().await;
@@ -31,7 +33,12 @@ impl Store {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
             // Between two pieces it may be evicted.
-            let Some(blob) = blob.upgrade().filter(|blob| blob.geometry().contains(piece)) else { return true };
+            let Some(blob) = blob
+                .upgrade()
+                .filter(|blob| blob.geometry().contains(piece))
+            else {
+                return true;
+            };
             limit.count(u64::from(blob.geometry().piece_length(piece)));
             // It fails only when the runtime is shutting down.
             if blob.scrub(piece).await.is_ok_and(|is_right| !is_right) {
@@ -46,9 +53,12 @@ impl Store {
     fn stale(&self, every: Duration) -> Option<Weak<Blob>> {
         let now = Instant::now();
         let index = lock(&self.index);
-        let idle = index.values().filter(|blob| !in_use(blob) && !blob.is_borrowed());
+        let idle = index
+            .values()
+            .filter(|blob| !in_use(blob) && !blob.is_borrowed());
         let due = idle.filter_map(|blob| {
-            let compared = blob.look(|state| (state.outcome() == Outcome::Complete).then_some(state.compared))?;
+            let compared = blob
+                .look(|state| (state.outcome() == Outcome::Complete).then_some(state.compared))?;
             (now.saturating_duration_since(compared) >= every).then_some((compared, blob))
         });
         let (_, blob) = due.min_by_key(|(compared, _)| *compared)?;
@@ -59,8 +69,12 @@ impl Store {
     /// The blobs that have lost pieces to the disk since this was last asked and that nobody is pulling, with their lengths.
     pub fn take_damaged(&self) -> Vec<(TaskId, u64)> {
         let index = lock(&self.index);
-        let damaged = index.values().filter(|blob| !in_use(blob) && blob.look(State::take_damaged));
-        damaged.map(|blob| (*blob.task(), blob.geometry().length())).collect()
+        let damaged = index
+            .values()
+            .filter(|blob| !in_use(blob) && blob.look(State::take_damaged));
+        damaged
+            .map(|blob| (*blob.task(), blob.geometry().length()))
+            .collect()
     }
 }
 

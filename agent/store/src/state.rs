@@ -86,16 +86,33 @@ struct LastUse {
 }
 
 impl State {
-    pub(super) fn new(digest: Digest, geometry: Geometry, held: Bitmap, place: Place, idle: Duration) -> Self {
-        let outcome = if place == Place::Blobs { Outcome::Complete } else { Outcome::Incomplete };
+    pub(super) fn new(
+        digest: Digest,
+        geometry: Geometry,
+        held: Bitmap,
+        place: Place,
+        idle: Duration,
+    ) -> Self {
+        let outcome = if place == Place::Blobs {
+            Outcome::Complete
+        } else {
+            Outcome::Incomplete
+        };
         Self {
             digest,
             pieces: geometry.pieces(),
             held,
             lost: 0,
             outcome,
-            hashing: Hashing { generation: 0, next: PieceIndex(0), hasher: Some(Whole::new(&digest)) },
-            used: LastUse { at: Instant::now(), before: idle },
+            hashing: Hashing {
+                generation: 0,
+                next: PieceIndex(0),
+                hasher: Some(Whole::new(&digest)),
+            },
+            used: LastUse {
+                at: Instant::now(),
+                before: idle,
+            },
             used_on_disk: true,
             place,
             suspect: false,
@@ -106,7 +123,10 @@ impl State {
     }
 
     pub(super) fn progress(&self) -> Progress {
-        Progress { lost: self.lost, outcome: self.outcome }
+        Progress {
+            lost: self.lost,
+            outcome: self.outcome,
+        }
     }
 
     pub(super) fn held(&self) -> &Bitmap {
@@ -132,11 +152,15 @@ impl State {
 
     /// How long the blob has not been used.
     pub(super) fn idle(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.used.at).saturating_add(self.used.before)
+        now.saturating_duration_since(self.used.at)
+            .saturating_add(self.used.before)
     }
 
     pub(super) fn touch(&mut self) {
-        self.used = LastUse { at: Instant::now(), before: Duration::ZERO };
+        self.used = LastUse {
+            at: Instant::now(),
+            before: Duration::ZERO,
+        };
         self.used_on_disk = false;
     }
 
@@ -205,7 +229,11 @@ impl State {
         let next = self.hashing.next;
         let piece = (next.0 < self.pieces).then_some(next);
         let generation = self.hashing.generation;
-        self.hashing.hasher.take().map(|hasher| Turn { generation, hasher, piece })
+        self.hashing.hasher.take().map(|hasher| Turn {
+            generation,
+            hasher,
+            piece,
+        })
     }
 
     /// Brings the hasher back, one piece further if `advanced`.
@@ -224,7 +252,10 @@ impl State {
 
     /// The whole was compared with its digest. Tells whether that still says something about the bytes that are held.
     pub(super) fn decide(&mut self, generation: u64, outcome: Outcome) -> bool {
-        if self.outcome != Outcome::Incomplete || generation != self.hashing.generation || !self.held.is_full() {
+        if self.outcome != Outcome::Incomplete
+            || generation != self.hashing.generation
+            || !self.held.is_full()
+        {
             self.end_turn(generation, Whole::new(&self.digest), false);
             return false;
         }
@@ -249,7 +280,13 @@ mod tests {
     fn state(pieces: u32) -> State {
         let size = PieceSize::new(PieceSize::MIN_BYTES).unwrap();
         let geometry = Geometry::new(u64::from(pieces * PieceSize::MIN_BYTES), size).unwrap();
-        State::new(Digest::Sha256([0; 32]), geometry, Bitmap::new(pieces), Place::Partial, Duration::ZERO)
+        State::new(
+            Digest::Sha256([0; 32]),
+            geometry,
+            Bitmap::new(pieces),
+            Place::Partial,
+            Duration::ZERO,
+        )
     }
 
     fn arrive(state: &mut State, piece: u32) {

@@ -43,9 +43,16 @@ struct Content {
 impl Content {
     fn cut(length: u64, piece_size: u64, seed: u8) -> Self {
         let mut bytes = vec![0; length as usize];
-        blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut bytes);
+        blake3::Hasher::new()
+            .update(&[seed])
+            .finalize_xof()
+            .fill(&mut bytes);
         let geometry = Geometry::new(length, PieceSize::new(piece_size as u32).unwrap()).unwrap();
-        Self { task: TaskId::blob(Digest::Sha256(Sha256::digest(&bytes).into())), bytes, geometry }
+        Self {
+            task: TaskId::blob(Digest::Sha256(Sha256::digest(&bytes).into())),
+            bytes,
+            geometry,
+        }
     }
 
     fn new(length: u64, seed: u8) -> Self {
@@ -68,7 +75,9 @@ impl Content {
     }
 
     async fn write(&self, blob: &Arc<Blob>, piece: u32) -> bool {
-        write(blob, piece, self.proof(piece), self.piece(piece)).await.unwrap()
+        write(blob, piece, self.proof(piece), self.piece(piece))
+            .await
+            .unwrap()
     }
 
     async fn write_all(&self, blob: &Arc<Blob>) {
@@ -87,12 +96,27 @@ impl Content {
     }
 }
 
-async fn write(blob: &Arc<Blob>, piece: u32, proof: PieceProof, bytes: Bytes) -> Result<bool, StoreError> {
-    blob.write(PieceIndex(piece), &proof, Hashed::now(bytes), PieceOrigin::Peer).await
+async fn write(
+    blob: &Arc<Blob>,
+    piece: u32,
+    proof: PieceProof,
+    bytes: Bytes,
+) -> Result<bool, StoreError> {
+    blob.write(
+        PieceIndex(piece),
+        &proof,
+        Hashed::now(bytes),
+        PieceOrigin::Peer,
+    )
+    .await
 }
 
 fn proof_of(bytes: &[u8]) -> PieceProof {
-    let signer = Signer { public_key: [bytes[0]; 32], epoch: 7, tag: [3; 16] };
+    let signer = Signer {
+        public_key: [bytes[0]; 32],
+        epoch: 7,
+        tag: [3; 16],
+    };
     PieceProof::new(PieceDigest::of(bytes), signer, &[5; 64])
 }
 
@@ -130,7 +154,10 @@ fn cache() -> (tempfile::TempDir, Arc<Store>) {
 async fn outcome(blob: &Arc<Blob>, wanted: Outcome) {
     let mut state = blob.state();
     let reached = state.wait_for(|progress| progress.outcome == wanted);
-    tokio::time::timeout(PATIENCE, reached).await.expect("the outcome comes in time").unwrap();
+    tokio::time::timeout(PATIENCE, reached)
+        .await
+        .expect("the outcome comes in time")
+        .unwrap();
 }
 
 /// Publishing goes on after the blob is complete.
@@ -142,12 +169,16 @@ async fn published(blob: &Arc<Blob>) {
 /// Jobs in the background hold their blob and its files; a test of what nobody holds waits for them.
 async fn settled(context: &Context) {
     context.jobs.close();
-    tokio::time::timeout(PATIENCE, context.jobs.wait()).await.expect("jobs end");
+    tokio::time::timeout(PATIENCE, context.jobs.wait())
+        .await
+        .expect("jobs end");
     context.jobs.reopen();
 }
 
 async fn next(reader: &mut Reader) -> Result<Option<Bytes>, StoreError> {
-    tokio::time::timeout(PATIENCE, reader.next()).await.expect("the reader answers in time")
+    tokio::time::timeout(PATIENCE, reader.next())
+        .await
+        .expect("the reader answers in time")
 }
 
 /// Reads to the end, or to the error.
@@ -173,7 +204,10 @@ async fn waits(reader: &mut Reader) -> bool {
 }
 
 fn path(dir: &Path, content: &Content, place: Place) -> std::path::PathBuf {
-    let (algorithm, hex) = (content.task.digest().algorithm(), content.task.digest().hex());
+    let (algorithm, hex) = (
+        content.task.digest().algorithm(),
+        content.task.digest().hex(),
+    );
     match place {
         Place::Partial => dir.join("partial").join(algorithm).join(hex),
         Place::Blobs => dir.join("blobs").join(algorithm).join(&hex[..2]).join(hex),
@@ -183,7 +217,11 @@ fn path(dir: &Path, content: &Content, place: Place) -> std::path::PathBuf {
 
 fn flip(path: &Path, offset: u64) {
     use std::os::unix::fs::FileExt;
-    let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
+    let file = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, offset).unwrap();
     file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
@@ -192,8 +230,20 @@ fn flip(path: &Path, offset: u64) {
 #[tokio::test]
 async fn blobs_of_every_awkward_size_arrive_backwards_and_survive() {
     let dir = tempfile::tempdir().unwrap();
-    let sizes = [1, 2, PIECE - 1, PIECE, PIECE + 1, 3 * PIECE - 1, 3 * PIECE, 3 * PIECE + 1];
-    let contents: Vec<Content> = sizes.into_iter().map(|size| Content::new(size, size as u8)).collect();
+    let sizes = [
+        1,
+        2,
+        PIECE - 1,
+        PIECE,
+        PIECE + 1,
+        3 * PIECE - 1,
+        3 * PIECE,
+        3 * PIECE + 1,
+    ];
+    let contents: Vec<Content> = sizes
+        .into_iter()
+        .map(|size| Content::new(size, size as u8))
+        .collect();
     {
         let store = open(dir.path());
         for content in &contents {
@@ -220,7 +270,10 @@ async fn blobs_of_every_awkward_size_arrive_backwards_and_survive() {
         assert!(error.is_none() && bytes == content.bytes);
         let last = content.geometry.last();
         let (proof, bytes) = blob.piece(last).await.unwrap();
-        assert_eq!((proof, bytes), (content.proof(last.0), content.piece(last.0)));
+        assert_eq!(
+            (proof, bytes),
+            (content.proof(last.0), content.piece(last.0))
+        );
     }
 }
 
@@ -230,7 +283,14 @@ async fn whole_beside_one_that_comes(
     whole: &Content,
     other: &Content,
 ) -> (Arc<Store>, Arc<Blob>, Arc<Blob>) {
-    let store = Store::open(Settings { put_off: PATIENCE * 2, ..settings }, Arc::default()).unwrap();
+    let store = Store::open(
+        Settings {
+            put_off: PATIENCE * 2,
+            ..settings
+        },
+        Arc::default(),
+    )
+    .unwrap();
     let coming = other.begin(&store);
     let blob = whole.begin(&store);
     whole.write_all(&blob).await;
@@ -242,13 +302,22 @@ async fn whole_beside_one_that_comes(
 async fn a_whole_blob_is_not_synced_while_another_one_comes() {
     let dir = tempfile::tempdir().unwrap();
     let (first, second) = (Content::new(2 * PIECE, 1), Content::new(2 * PIECE, 2));
-    let (store, blob, coming) = whole_beside_one_that_comes(settings(dir.path()), &first, &second).await;
+    let (store, blob, coming) =
+        whole_beside_one_that_comes(settings(dir.path()), &first, &second).await;
     let job = async { store.context.jobs.wait().await };
     store.context.jobs.close();
-    assert!(tokio::time::timeout(Duration::from_secs(2), job).await.is_err(), "it is put off");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(2), job)
+            .await
+            .is_err(),
+        "it is put off"
+    );
     store.context.jobs.reopen();
     assert_eq!(blob.look(|state| state.place), Place::Partial);
-    assert!(drain(&mut blob.reader(0..2 * PIECE)).await.0 == first.bytes, "and given meanwhile");
+    assert!(
+        drain(&mut blob.reader(0..2 * PIECE)).await.0 == first.bytes,
+        "and given meanwhile"
+    );
     second.write_all(&coming).await;
     outcome(&coming, Outcome::Complete).await;
     published(&blob).await;
@@ -259,7 +328,10 @@ async fn a_whole_blob_is_not_synced_while_another_one_comes() {
 async fn a_blob_whose_syncing_is_put_off_can_be_evicted_and_does_not_keep_the_store_open() {
     let dir = tempfile::tempdir().unwrap();
     let (first, second) = (Content::new(PIECE, 1), Content::new(2 * PIECE, 2));
-    let settings = Settings { idle: Duration::ZERO, ..settings(dir.path()) };
+    let settings = Settings {
+        idle: Duration::ZERO,
+        ..settings(dir.path())
+    };
     let (store, blob, _coming) = whole_beside_one_that_comes(settings, &first, &second).await;
     drop(blob);
     let gone = async {
@@ -268,17 +340,28 @@ async fn a_blob_whose_syncing_is_put_off_can_be_evicted_and_does_not_keep_the_st
             store.sweep().await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.expect("nobody holds it");
-    tokio::time::timeout(PATIENCE, store.close()).await.expect("the store closes");
+    tokio::time::timeout(PATIENCE, gone)
+        .await
+        .expect("nobody holds it");
+    tokio::time::timeout(PATIENCE, store.close())
+        .await
+        .expect("the store closes");
 }
 
 #[tokio::test]
 async fn what_is_not_synced_in_time_when_the_store_closes_is_whole_at_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
     let (first, second) = (Content::new(2 * PIECE, 1), Content::new(2 * PIECE, 2));
-    let (store, blob, coming) = whole_beside_one_that_comes(settings(dir.path()), &first, &second).await;
-    store.context.closing.set(Instant::now() - PATIENCE).unwrap();
-    tokio::time::timeout(PATIENCE, store.close()).await.expect("the store closes");
+    let (store, blob, coming) =
+        whole_beside_one_that_comes(settings(dir.path()), &first, &second).await;
+    store
+        .context
+        .closing
+        .set(Instant::now() - PATIENCE)
+        .unwrap();
+    tokio::time::timeout(PATIENCE, store.close())
+        .await
+        .expect("the store closes");
     assert!(path(dir.path(), &first, Place::Partial).exists());
     drop((coming, blob, store));
     let store = open(dir.path());
@@ -320,7 +403,10 @@ async fn the_last_piece_waits_for_the_whole_and_a_later_range_does_not() {
     content.write(&blob, 1).await;
     assert!(drain(&mut tail).await.0 == content.bytes[1..]);
     assert_eq!(next(&mut whole).await.unwrap().unwrap(), content.piece(1));
-    assert!(waits(&mut whole).await, "all is there, but nobody knows that it is right");
+    assert!(
+        waits(&mut whole).await,
+        "all is there, but nobody knows that it is right"
+    );
     store.context.stopping.store(false, Ordering::Relaxed);
     assert!(store.find(&content.task).is_some());
     assert!(drain(&mut whole).await.0 == content.bytes[2 * PIECE as usize..]);
@@ -333,17 +419,36 @@ async fn what_does_not_match_its_proof_is_not_stored() {
     let blob = content.begin(&store);
     let mut wrong = content.piece(0).to_vec();
     wrong[9] ^= 1;
-    for bytes in [Bytes::from(wrong), content.piece(0).slice(1..), Bytes::new(), content.piece(1)] {
+    for bytes in [
+        Bytes::from(wrong),
+        content.piece(0).slice(1..),
+        Bytes::new(),
+        content.piece(1),
+    ] {
         let refused = write(&blob, 0, content.proof(0), bytes).await;
-        assert!(matches!(refused, Err(StoreError::Mismatch { piece: PieceIndex(0) })), "{refused:?}");
+        assert!(
+            matches!(
+                refused,
+                Err(StoreError::Mismatch {
+                    piece: PieceIndex(0)
+                })
+            ),
+            "{refused:?}"
+        );
     }
     // The right digest of too few bytes.
     let short = content.piece(0).slice(..100);
-    assert!(matches!(write(&blob, 0, proof_of(&short), short).await, Err(StoreError::Mismatch { .. })));
+    assert!(matches!(
+        write(&blob, 0, proof_of(&short), short).await,
+        Err(StoreError::Mismatch { .. })
+    ));
     let past = write(&blob, 3, content.proof(0), content.piece(0)).await;
     assert!(matches!(past, Err(StoreError::NoSuchPiece { .. })));
     assert!(blob.held().is_empty());
-    assert!(matches!(blob.piece(PieceIndex(0)).await, Err(StoreError::NotHeld { .. })));
+    assert!(matches!(
+        blob.piece(PieceIndex(0)).await,
+        Err(StoreError::NotHeld { .. })
+    ));
     content.write_all(&blob).await;
     outcome(&blob, Outcome::Complete).await;
 }
@@ -361,9 +466,18 @@ async fn pieces_are_written_by_many_at_once_and_each_counts_once() {
     let mut writers = tokio::task::JoinSet::new();
     for at in 0..content.geometry.pieces() * 3 {
         let (content, blob) = (content.clone(), Arc::clone(&blob));
-        writers.spawn(async move { content.write(&blob, (at * 29) % content.geometry.pieces()).await });
+        writers.spawn(async move {
+            content
+                .write(&blob, (at * 29) % content.geometry.pieces())
+                .await
+        });
     }
-    let new = writers.join_all().await.into_iter().filter(|new| *new).count();
+    let new = writers
+        .join_all()
+        .await
+        .into_iter()
+        .filter(|new| *new)
+        .count();
     assert_eq!(new, content.geometry.pieces() as usize);
     for (bytes, error) in readers.join_all().await {
         assert!(error.is_none() && bytes == content.bytes);
@@ -387,15 +501,29 @@ async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
     assert!(bytes.len() as u64 <= 2 * PIECE, "the last piece never left");
     assert_eq!(metrics.poisoned.get(), 1);
     for piece in 0..3 {
-        assert!(matches!(blob.piece(PieceIndex(piece)).await, Err(StoreError::Poisoned)));
+        assert!(matches!(
+            blob.piece(PieceIndex(piece)).await,
+            Err(StoreError::Poisoned)
+        ));
     }
     assert!(blob.held().is_empty() && store.tasks().is_empty());
     let mut late = blob.reader(PIECE..2 * PIECE);
     assert!(matches!(next(&mut late).await, Err(StoreError::Poisoned)));
-    assert!(matches!(write(&blob, 0, right.proof(0), right.piece(0)).await, Err(StoreError::Poisoned)));
-    assert!(matches!(store.create(&right.task, right.geometry), Err(StoreError::Poisoned)));
+    assert!(matches!(
+        write(&blob, 0, right.proof(0), right.piece(0)).await,
+        Err(StoreError::Poisoned)
+    ));
+    assert!(matches!(
+        store.create(&right.task, right.geometry),
+        Err(StoreError::Poisoned)
+    ));
     let proofs = blob.proofs();
-    assert_eq!(proofs, (0..3).map(|p| (PieceIndex(p), lie.proof(p))).collect::<Vec<_>>());
+    assert_eq!(
+        proofs,
+        (0..3)
+            .map(|p| (PieceIndex(p), lie.proof(p)))
+            .collect::<Vec<_>>()
+    );
     assert!(blob.proofs().is_empty());
 
     store.discard(&right.task);
@@ -403,8 +531,17 @@ async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
     let again = right.store(&store).await;
     assert!(drain(&mut again.reader(0..3 * PIECE)).await.0 == right.bytes);
     // What was right tells who lied.
-    assert_eq!(again.proofs(), (0..3).map(|p| (PieceIndex(p), right.proof(p))).collect::<Vec<_>>());
-    assert_eq!(blob.state().borrow().outcome, Outcome::Poisoned, "its readers must not take it for the new one");
+    assert_eq!(
+        again.proofs(),
+        (0..3)
+            .map(|p| (PieceIndex(p), right.proof(p)))
+            .collect::<Vec<_>>()
+    );
+    assert_eq!(
+        blob.state().borrow().outcome,
+        Outcome::Poisoned,
+        "its readers must not take it for the new one"
+    );
 }
 
 #[tokio::test]

@@ -34,10 +34,20 @@ impl Store {
     /// How the cache is now. A fault is noticed when something is to be written, and with each [sweep](Self::sweep).
     #[must_use]
     pub fn health(&self) -> Health {
-        let held_bytes = lock(&self.index).values().map(|blob| blob.allocated_bytes()).sum();
+        let held_bytes = lock(&self.index)
+            .values()
+            .map(|blob| blob.allocated_bytes())
+            .sum();
         let size = self.context.directory.size().ok();
         let free_bytes = size.map(|(_, free)| free);
-        let Limits { max_bytes, min_free_bytes, .. } = self.context.settings.limits(size.map_or(0, |(total, _)| total));
+        let Limits {
+            max_bytes,
+            min_free_bytes,
+            ..
+        } = self
+            .context
+            .settings
+            .limits(size.map_or(0, |(total, _)| total));
         // What is held can make room.
         let crowded = free_bytes.filter(|free| free.saturating_add(held_bytes) <= min_free_bytes);
         let crowded = crowded.map(|free| {
@@ -50,7 +60,12 @@ impl Store {
             )
         });
         let fault = lock(&self.fault).clone().or(crowded);
-        Health { fault, held_bytes, max_bytes, free_bytes }
+        Health {
+            fault,
+            held_bytes,
+            max_bytes,
+            free_bytes,
+        }
     }
 
     /// Opens the directory and finds what is in it. Blocking.
@@ -102,7 +117,8 @@ impl Store {
 
     /// Says once what is wrong, and once that it is over.
     pub(super) fn note(&self, error: Option<&StoreError>) {
-        let new = error.map(|error| format!("nothing is cached, and requests pass through: {error}"));
+        let new =
+            error.map(|error| format!("nothing is cached, and requests pass through: {error}"));
         let mut fault = lock(&self.fault);
         if *fault == new {
             return;
@@ -119,13 +135,20 @@ impl Store {
     pub(super) fn forget_missing(&self) {
         let idle: Vec<Arc<Blob>> = {
             let index = lock(&self.index);
-            index.values().filter(|blob| !in_use(blob)).map(Arc::clone).collect()
+            index
+                .values()
+                .filter(|blob| !in_use(blob))
+                .map(Arc::clone)
+                .collect()
         };
         let missing: Vec<Arc<Blob>> = idle.into_iter().filter(|blob| !blob.is_there()).collect();
         // What a container runtime deletes is its own.
         let removed = missing.iter().filter(|blob| !blob.is_borrowed()).count();
         if removed > 0 {
-            tracing::warn!(blobs = removed, "the files of blobs were removed from the cache");
+            tracing::warn!(
+                blobs = removed,
+                "the files of blobs were removed from the cache"
+            );
         }
         for blob in missing {
             self.take_out(blob.task());
@@ -145,6 +168,10 @@ impl Store {
     /// Takes out a blob whose files are not what they should be. Blocking; the disk is not locked.
     pub(super) fn forget(&self, blob: &Blob) {
         let _disk = lock(&self.context.disk);
-        if self.knows(blob) { self.take_out(blob.task()) } else { blob.change(State::leave) }
+        if self.knows(blob) {
+            self.take_out(blob.task())
+        } else {
+            blob.change(State::leave)
+        }
     }
 }

@@ -49,7 +49,10 @@ impl Hashed {
     }
 
     pub(super) fn now(bytes: Bytes) -> Self {
-        Self { digest: PieceDigest::of(&bytes), bytes }
+        Self {
+            digest: PieceDigest::of(&bytes),
+            bytes,
+        }
     }
 
     /// The digest of the bytes.
@@ -110,7 +113,9 @@ impl VerifiedPiece {
     pub(super) fn range(&self, geometry: &Geometry, offset: u64, length: u64) -> VerifiedRange {
         let from = (offset - geometry.offset(self.piece)) as usize;
         let length = part_length(geometry, self.piece, offset, length);
-        VerifiedRange { bytes: self.bytes.slice(from..from + length) }
+        VerifiedRange {
+            bytes: self.bytes.slice(from..from + length),
+        }
     }
 }
 
@@ -131,45 +136,87 @@ pub(super) fn received(
     if hashed.bytes.len() != expected || hashed.digest != proof.digest {
         return Err(StoreError::Mismatch { piece });
     }
-    Ok(VerifiedPiece { piece, proof: *proof, bytes: hashed.bytes })
+    Ok(VerifiedPiece {
+        piece,
+        proof: *proof,
+        bytes: hashed.bytes,
+    })
 }
 
 /// Reads a whole piece back for a peer, and compares it with its record unless that has been done of late: the peer compares it too.
 pub(super) fn stored(files: &Files, piece: PieceIndex) -> Result<VerifiedPiece, Rotten> {
     let proof = files.proof(piece)?.ok_or(Rotten)?;
     let mut bytes = Vec::new();
-    files.read(files.geometry.offset(piece), files.geometry.piece_length(piece) as usize, &mut bytes)?;
+    files.read(
+        files.geometry.offset(piece),
+        files.geometry.piece_length(piece) as usize,
+        &mut bytes,
+    )?;
     whole_piece(files, piece, proof, bytes.into())
 }
 
 /// The same without waiting for the disk, as [`at_hand`].
-pub(super) fn stored_at_hand(files: &Files, buffers: &Arc<Buffers>, piece: PieceIndex) -> Option<VerifiedPiece> {
-    let (offset, length) = (files.geometry.offset(piece), files.geometry.piece_length(piece) as usize);
-    let (proof, bytes) = (files.proof_cached(piece)?, files.read_cached(buffers, offset, length)?);
+pub(super) fn stored_at_hand(
+    files: &Files,
+    buffers: &Arc<Buffers>,
+    piece: PieceIndex,
+) -> Option<VerifiedPiece> {
+    let (offset, length) = (
+        files.geometry.offset(piece),
+        files.geometry.piece_length(piece) as usize,
+    );
+    let (proof, bytes) = (
+        files.proof_cached(piece)?,
+        files.read_cached(buffers, offset, length)?,
+    );
     whole_piece(files, piece, proof, bytes).ok()
 }
 
-fn whole_piece(files: &Files, piece: PieceIndex, proof: PieceProof, bytes: Bytes) -> Result<VerifiedPiece, Rotten> {
+fn whole_piece(
+    files: &Files,
+    piece: PieceIndex,
+    proof: PieceProof,
+    bytes: Bytes,
+) -> Result<VerifiedPiece, Rotten> {
     if files.is_checked(piece) && bytes.len() == files.geometry.piece_length(piece) as usize {
-        return Ok(VerifiedPiece { piece, proof, bytes });
+        return Ok(VerifiedPiece {
+            piece,
+            proof,
+            bytes,
+        });
     }
-    let verified = received(&files.geometry, piece, &proof, Hashed::now(bytes)).map_err(|_| Rotten)?;
+    let verified =
+        received(&files.geometry, piece, &proof, Hashed::now(bytes)).map_err(|_| Rotten)?;
     files.set_checked(piece);
     Ok(verified)
 }
 
 /// The part of a piece that begins at `offset` of the blob and has at most `length` bytes. The piece is compared with its
 /// record, if that has not been done since its files were opened.
-pub(super) fn range(files: &Files, piece: PieceIndex, offset: u64, length: u64) -> Result<VerifiedRange, Rotten> {
+pub(super) fn range(
+    files: &Files,
+    piece: PieceIndex,
+    offset: u64,
+    length: u64,
+) -> Result<VerifiedRange, Rotten> {
     if !files.is_checked(piece) {
         if files.geometry.piece_length(piece) as usize <= CHUNK_BYTES {
             return Ok(stored(files, piece)?.range(&files.geometry, offset, length));
         }
         compare(files, piece, |_| {})?;
     }
-    let (mut bytes, length) = (Vec::new(), part_length(&files.geometry, piece, offset, length));
+    let (mut bytes, length) = (
+        Vec::new(),
+        part_length(&files.geometry, piece, offset, length),
+    );
     files.read(offset, length, &mut bytes)?;
-    if bytes.len() == length { Ok(VerifiedRange { bytes: bytes.into() }) } else { Err(Rotten) }
+    if bytes.len() == length {
+        Ok(VerifiedRange {
+            bytes: bytes.into(),
+        })
+    } else {
+        Err(Rotten)
+    }
 }
 
 /// The same without waiting for the disk, and without more than a chunk's work: `None` where it would take either. Another
@@ -185,17 +232,25 @@ pub(super) fn at_hand(
         return Some(stored_at_hand(files, buffers, piece)?.range(&files.geometry, offset, length));
     }
     let length = part_length(&files.geometry, piece, offset, length);
-    files.read_cached(buffers, offset, length).map(|bytes| VerifiedRange { bytes })
+    files
+        .read_cached(buffers, offset, length)
+        .map(|bytes| VerifiedRange { bytes })
 }
 
 /// How many of `length` bytes from `offset` of the blob on are of the piece, and of one chunk.
 fn part_length(geometry: &Geometry, piece: PieceIndex, offset: u64, length: u64) -> usize {
     let end = geometry.offset(piece) + u64::from(geometry.piece_length(piece));
-    end.saturating_sub(offset).min(length).min(CHUNK_BYTES as u64) as usize
+    end.saturating_sub(offset)
+        .min(length)
+        .min(CHUNK_BYTES as u64) as usize
 }
 
 /// Reads a piece back in chunks, shows each to `see`, and compares the whole piece with its record.
-pub(super) fn compare(files: &Files, piece: PieceIndex, mut see: impl FnMut(&[u8])) -> Result<(), Rotten> {
+pub(super) fn compare(
+    files: &Files,
+    piece: PieceIndex,
+    mut see: impl FnMut(&[u8]),
+) -> Result<(), Rotten> {
     let proof = files.proof(piece)?.ok_or(Rotten)?;
     let mut hasher = blake3::Hasher::new();
     read_chunks(files, piece, |chunk| {
@@ -214,7 +269,11 @@ fn read_chunks(files: &Files, piece: PieceIndex, mut see: impl FnMut(&[u8])) -> 
     let mut offset = files.geometry.offset(piece);
     let end = offset + u64::from(files.geometry.piece_length(piece));
     while offset < end {
-        files.read(offset, (end - offset).min(CHUNK_BYTES as u64) as usize, &mut chunk)?;
+        files.read(
+            offset,
+            (end - offset).min(CHUNK_BYTES as u64) as usize,
+            &mut chunk,
+        )?;
         if chunk.is_empty() {
             return Err(Rotten);
         }
@@ -256,7 +315,9 @@ impl Whole {
 
     /// Whether all bytes were those of the digest.
     pub fn matches(self, digest: &Digest) -> bool {
-        let Some(content) = TaskId::blob(*digest).content() else { return matches!(self, Self::Unknown) };
+        let Some(content) = TaskId::blob(*digest).content() else {
+            return matches!(self, Self::Unknown);
+        };
         match self {
             Self::Sha256(hasher) => hasher.finalize()[..] == *content.as_bytes(),
             Self::Sha512(hasher) => hasher.finalize()[..] == *content.as_bytes(),
@@ -274,16 +335,27 @@ pub(super) fn kick(blob: &Arc<Blob>) {
     }
     let hashed = Arc::clone(blob);
     // The store's tracker owns the job; it ends with the held prefix, or after a piece when the store stops.
-    drop(blob.context.jobs.spawn_blocking(move || match hashed.files() {
-        Ok(files) => run_along(&hashed, &files),
-        Err(error) => tracing::debug!(task = %hashed.task(), %error, "a blob is not hashed"),
-    }));
+    drop(
+        blob.context
+            .jobs
+            .spawn_blocking(move || match hashed.files() {
+                Ok(files) => run_along(&hashed, &files),
+                Err(error) => {
+                    tracing::debug!(task = %hashed.task(), %error, "a blob is not hashed")
+                }
+            }),
+    );
 }
 
 /// Hashes the held prefix on, piece by piece, and decides when the end is reached. Does nothing where another is at it. Blocking.
 pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
     while !blob.context.stopping.load(Ordering::Relaxed) {
-        let Some(Turn { generation, mut hasher, piece }) = blob.look(|state| state.take_turn()) else {
+        let Some(Turn {
+            generation,
+            mut hasher,
+            piece,
+        }) = blob.look(|state| state.take_turn())
+        else {
             return;
         };
         let Some(piece) = piece else {
@@ -292,7 +364,9 @@ pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
             } else if let Some(rotten) = first_rotten(files) {
                 // Nobody has vouched for these bytes: the disk has changed them since they were compared.
                 publish::lose(blob, files, rotten);
-                blob.look(|state| state.end_turn(generation, Whole::new(blob.task().digest()), false));
+                blob.look(|state| {
+                    state.end_turn(generation, Whole::new(blob.task().digest()), false)
+                });
                 false
             } else {
                 publish::poison(blob, files, generation)
@@ -310,8 +384,11 @@ pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
             None => {
                 let before = hasher.clone();
                 let see = |chunk: &[u8]| hasher.update(chunk);
-                let outcome =
-                    if files.is_checked(piece) { read_chunks(files, piece, see) } else { compare(files, piece, see) };
+                let outcome = if files.is_checked(piece) {
+                    read_chunks(files, piece, see)
+                } else {
+                    compare(files, piece, see)
+                };
                 let hasher = if outcome.is_ok() { hasher } else { before };
                 blob.look(|state| state.end_turn(generation, hasher, outcome.is_ok()));
                 if outcome.is_err() {
@@ -324,5 +401,7 @@ pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
 
 /// The first piece that is not on the disk as it was stored.
 fn first_rotten(files: &Files) -> Option<PieceIndex> {
-    (0..files.geometry.pieces()).map(PieceIndex).find(|piece| compare(files, *piece, |_| {}).is_err())
+    (0..files.geometry.pieces())
+        .map(PieceIndex)
+        .find(|piece| compare(files, *piece, |_| {}).is_err())
 }

@@ -20,8 +20,7 @@ pub fn digest(algorithm: &str, bytes: &[u8]) -> String {
 
 /// The manifest of an image with these layers.
 pub fn manifest<'a>(layers: impl Iterator<Item = (&'a String, &'a Vec<u8>)>) -> Vec<u8> {
-    let layer =
-        |(digest, bytes): (&String, &Vec<u8>)| json!({"mediaType": OCI_LAYER, "digest": digest, "size": bytes.len()});
+    let layer = |(digest, bytes): (&String, &Vec<u8>)| json!({"mediaType": OCI_LAYER, "digest": digest, "size": bytes.len()});
     let config = digest("sha256", b"{}");
     let manifest = json!({
         "schemaVersion": 2,
@@ -41,16 +40,30 @@ pub fn serve(seen: &Seen, bytes: &[u8], headers: &[(&str, &str)]) -> Reply {
 pub fn right(seen: &Seen, bytes: &[u8], headers: &[(&str, &str)]) -> Vec<u8> {
     let (status, range, part) = part(seen, bytes);
     let range = range.iter().map(|range| ("content-range", range.as_str()));
-    said(seen, reply(status, &range.chain(headers.iter().copied()).collect::<Vec<_>>(), part))
+    said(
+        seen,
+        reply(
+            status,
+            &range.chain(headers.iter().copied()).collect::<Vec<_>>(),
+            part,
+        ),
+    )
 }
 
 /// Status, `Content-Range` and bytes of the right answer.
 pub fn part<'a>(seen: &Seen, bytes: &'a [u8]) -> (u16, Option<String>, &'a [u8]) {
     let length = bytes.len();
-    match seen.range().filter(|range| range.start < length && seen.method != "HEAD") {
+    match seen
+        .range()
+        .filter(|range| range.start < length && seen.method != "HEAD")
+    {
         Some(range) => {
             let range = range.start..range.end.min(length);
-            (206, Some(format!("bytes {}-{}/{length}", range.start, range.end - 1)), &bytes[range])
+            (
+                206,
+                Some(format!("bytes {}-{}/{length}", range.start, range.end - 1)),
+                &bytes[range],
+            )
         }
         None => (200, None, bytes),
     }
@@ -59,7 +72,10 @@ pub fn part<'a>(seen: &Seen, bytes: &'a [u8]) -> (u16, Option<String>, &'a [u8])
 /// A reply as HEAD has it: the head alone.
 pub fn said(seen: &Seen, mut reply: Vec<u8>) -> Vec<u8> {
     if seen.method == "HEAD" {
-        let end = reply.windows(4).position(|four| four == b"\r\n\r\n").unwrap();
+        let end = reply
+            .windows(4)
+            .position(|four| four == b"\r\n\r\n")
+            .unwrap();
         reply.truncate(end + 4);
     }
     reply

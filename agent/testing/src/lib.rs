@@ -29,19 +29,40 @@ pub fn upstream_with(policies: &[(&str, RegistryPolicy)]) -> (Arc<Upstream>, Arc
 }
 
 /// The same behind proxies.
-pub fn upstream_through(proxies: Proxies, policies: &[(&str, RegistryPolicy)]) -> (Arc<Upstream>, Arc<Metrics>) {
+pub fn upstream_through(
+    proxies: Proxies,
+    policies: &[(&str, RegistryPolicy)],
+) -> (Arc<Upstream>, Arc<Metrics>) {
     let metrics = Arc::new(Metrics::default());
-    let policies: BTreeMap<_, _> =
-        policies.iter().map(|(host, policy)| (host.parse().unwrap(), policy.clone())).collect();
-    let settings = Settings { policies, ..Settings::default() };
-    (Arc::new(Upstream::through(proxies, settings, metrics.clone()).unwrap()), metrics)
+    let policies: BTreeMap<_, _> = policies
+        .iter()
+        .map(|(host, policy)| (host.parse().unwrap(), policy.clone()))
+        .collect();
+    let settings = Settings {
+        policies,
+        ..Settings::default()
+    };
+    (
+        Arc::new(Upstream::through(proxies, settings, metrics.clone()).unwrap()),
+        metrics,
+    )
 }
 
 /// Where a blob is, and the headers of its client.
 pub fn origin(url: &str, headers: &[(&str, &str)]) -> BlobOrigin {
     let headers = headers
         .iter()
-        .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), HeaderValue::from_str(value).unwrap()))
+        .map(|(name, value)| {
+            (
+                name.parse::<HeaderName>().unwrap(),
+                HeaderValue::from_str(value).unwrap(),
+            )
+        })
         .collect();
-    BlobOrigin { url: url.parse().unwrap(), headers, version: None, part: None }
+    BlobOrigin {
+        url: url.parse().unwrap(),
+        headers,
+        version: None,
+        part: None,
+    }
 }

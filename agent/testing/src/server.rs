@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::io::{
-    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite,
+    AsyncWriteExt as _, BufReader,
 };
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::task::JoinSet;
@@ -40,7 +41,10 @@ impl Seen {
 
     /// The bytes that `Range` asks for, where it names both ends.
     pub fn range(&self) -> Option<Range<usize>> {
-        let (first, last) = self.header("range")?.strip_prefix("bytes=")?.split_once('-')?;
+        let (first, last) = self
+            .header("range")?
+            .strip_prefix("bytes=")?
+            .split_once('-')?;
         Some(first.parse().unwrap()..last.parse::<usize>().unwrap() + 1)
     }
 }
@@ -74,7 +78,9 @@ pub fn reply(status: u16, headers: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
     for (name, value) in headers {
         text += &format!("{name}: {value}\r\n");
     }
-    if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-length") || *name == "transfer-encoding") {
+    if !headers.iter().any(|(name, _)| {
+        name.eq_ignore_ascii_case("content-length") || *name == "transfer-encoding"
+    }) {
         text += &format!("content-length: {}\r\n", body.len());
     }
     [text.as_bytes(), b"\r\n", body].concat()
@@ -135,7 +141,14 @@ impl Origin {
                 });
             }
         });
-        Self { address, seen, connections, scheme, tasks, _reserved: reserved }
+        Self {
+            address,
+            seen,
+            connections,
+            scheme,
+            tasks,
+            _reserved: reserved,
+        }
     }
 
     /// A URL on this server; `https` needs a name, which `localhost` is.
@@ -164,7 +177,12 @@ impl Origin {
 
 /// A socket at an address that may have several of ours.
 fn bound(address: SocketAddr) -> TcpSocket {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.unwrap();
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }
+    .unwrap();
     socket.set_reuseaddr(true).unwrap();
     socket.set_reuseport(true).unwrap();
     socket.bind(address).unwrap();
@@ -183,7 +201,9 @@ async fn answer(
         log.lock().unwrap().push(seen.clone());
         let said = match handler(&seen) {
             Reply::Say(bytes) => say(&mut stream, &bytes).await,
-            Reply::Dribble { bytes, step, pause } => dribble(&mut stream, &bytes, step, pause).await,
+            Reply::Dribble { bytes, step, pause } => {
+                dribble(&mut stream, &bytes, step, pause).await
+            }
             Reply::Close(bytes) => {
                 let _ = say(&mut stream, &bytes).await;
                 let _ = stream.shutdown().await;
@@ -192,7 +212,9 @@ async fn answer(
             Reply::Reset(bytes) => {
                 let _ = say(&mut stream, &bytes).await;
                 // Closing resets instead of ending the stream.
-                socket2::SockRef::from(socket).set_linger(Some(Duration::ZERO)).unwrap();
+                socket2::SockRef::from(socket)
+                    .set_linger(Some(Duration::ZERO))
+                    .unwrap();
                 return;
             }
             Reply::Tunnel(address) => {
@@ -240,10 +262,16 @@ async fn receive(stream: &mut (impl AsyncBufRead + Unpin), connection: usize) ->
     let (method, path) = (words.next()?.to_owned(), words.next()?.to_owned());
     let mut headers = HeaderMap::new();
     while let Some((name, value)) = line(stream).await?.split_once(':') {
-        headers.append(name.parse::<HeaderName>().unwrap(), HeaderValue::from_str(value.trim()).unwrap());
+        headers.append(
+            name.parse::<HeaderName>().unwrap(),
+            HeaderValue::from_str(value.trim()).unwrap(),
+        );
     }
     let mut body = Vec::new();
-    if headers.get("transfer-encoding").is_some_and(|coding| coding == "chunked") {
+    if headers
+        .get("transfer-encoding")
+        .is_some_and(|coding| coding == "chunked")
+    {
         loop {
             let length = usize::from_str_radix(&line(stream).await?, 16).unwrap();
             body.extend(take(stream, length).await?);
@@ -255,7 +283,13 @@ async fn receive(stream: &mut (impl AsyncBufRead + Unpin), connection: usize) ->
     } else if let Some(length) = headers.get("content-length") {
         body = take(stream, length.to_str().unwrap().parse().unwrap()).await?;
     }
-    Some(Seen { connection, method, path, headers, body })
+    Some(Seen {
+        connection,
+        method,
+        path,
+        headers,
+        body,
+    })
 }
 
 /// A line without its end.

@@ -36,21 +36,37 @@ LISTEN_PID=$$ LISTEN_FDS=$2 exec "$0" agent --config "$1""#;
 
 /// Starts the program of an agent that is stopped, with one or two listeners and a socket to be told things at.
 fn start(agent: &Agent, listeners: &[&TcpListener], notify: &Path) -> Child {
-    let log = File::options().create(true).append(true).open(agent.log_file()).unwrap();
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(agent.log_file())
+        .unwrap();
     let mut command = command("sh");
-    command.arg("-c").arg(AS_SYSTEMD).arg(program()).arg(agent.config_file()).arg(listeners.len().to_string());
+    command
+        .arg("-c")
+        .arg(AS_SYSTEMD)
+        .arg(program())
+        .arg(agent.config_file())
+        .arg(listeners.len().to_string());
     let passed = |at: usize| match listeners.get(at) {
         Some(listener) => Stdio::from(OwnedFd::from(listener.try_clone().unwrap())),
         None => Stdio::null(),
     };
-    command.env("NOTIFY_SOCKET", notify).stdin(passed(0)).stdout(passed(1));
+    command
+        .env("NOTIFY_SOCKET", notify)
+        .stdin(passed(0))
+        .stdout(passed(1));
     command.stderr(log).spawn().unwrap()
 }
 
 /// Ends an agent and waits for it; gives its exit code, if it has one.
 async fn end(mut child: Child, by: Signal) -> Option<i32> {
     signal(child.id(), by);
-    timeout(ENDED_WITHIN, child.wait()).await.expect("it ends").unwrap().code()
+    timeout(ENDED_WITHIN, child.wait())
+        .await
+        .expect("it ends")
+        .unwrap()
+        .code()
 }
 
 /// Waits for what a service manager would be told.
@@ -69,9 +85,14 @@ async fn told(socket: &UnixDatagram, message: &[u8]) {
 async fn ask(stage: &Stage, at: SocketAddr) -> TcpStream {
     let mut stream = TcpStream::connect(at).await.expect("nobody is refused");
     let registry = stage.registry.address();
-    let base = if at == stage.agent(0).addresses().proxy { format!("http://{registry}") } else { String::new() };
+    let base = if at == stage.agent(0).addresses().proxy {
+        format!("http://{registry}")
+    } else {
+        String::new()
+    };
     let path = stage.manifest_path();
-    let request = format!("GET {base}{path} HTTP/1.1\r\nHost: {registry}\r\nConnection: close\r\n\r\n");
+    let request =
+        format!("GET {base}{path} HTTP/1.1\r\nHost: {registry}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     stream
 }
@@ -79,21 +100,37 @@ async fn ask(stage: &Stage, at: SocketAddr) -> TcpStream {
 /// What the client is answered.
 async fn answer(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut bytes)).await.expect("an answer").unwrap();
+    timeout(PATIENCE, stream.read_to_end(&mut bytes))
+        .await
+        .expect("an answer")
+        .unwrap();
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passed_listeners_outlive_the_agent() {
-    let plan = Plan { agents: 1, layers: vec![MIB], tls: false, ..Plan::default() };
+    let plan = Plan {
+        agents: 1,
+        layers: vec![MIB],
+        tls: false,
+        ..Plan::default()
+    };
     let mut stage = Stage::start(plan).await;
     stage.agent_mut(0).stop().await;
     let proxy = stage.agent(0).addresses().proxy;
-    assert!(TcpStream::connect(proxy).await.is_err(), "without the agent and without a listener clients are refused");
+    assert!(
+        TcpStream::connect(proxy).await.is_err(),
+        "without the agent and without a listener clients are refused"
+    );
 
-    let listeners = [proxy, SocketAddr::new(proxy.ip(), 0)].map(|address| TcpListener::bind(address).unwrap());
-    listeners.iter().for_each(|listener| rustix::net::listen(listener, BACKLOG).unwrap());
-    let ports = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
+    let listeners =
+        [proxy, SocketAddr::new(proxy.ip(), 0)].map(|address| TcpListener::bind(address).unwrap());
+    listeners
+        .iter()
+        .for_each(|listener| rustix::net::listen(listener, BACKLOG).unwrap());
+    let ports = listeners
+        .each_ref()
+        .map(|listener| listener.local_addr().unwrap());
     let remote = format!("http://{}", stage.registry.address());
     reconfigure(stage.agent(0), |config| {
         config["registry_mirror"] = json!({"listeners": [{"listen": ports[1], "remote": remote}]});
@@ -110,7 +147,11 @@ async fn passed_listeners_outlive_the_agent() {
         let child = start(stage.agent(0), &listeners.each_ref(), &notify);
         for early in early {
             let answer = answer(early).await;
-            assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}\n{}", stage.agent(0).log_tail());
+            assert!(
+                answer.starts_with("HTTP/1.1 200 "),
+                "{answer}\n{}",
+                stage.agent(0).log_tail()
+            );
         }
         told(&manager, b"READY=1\n").await;
         is_ready(stage.agent(0)).await;
@@ -135,18 +176,32 @@ async fn passed_listeners_outlive_the_agent() {
             told(&manager, b"STOPPING=1\n").await;
         }
     }
-    assert_eq!(log(stage.agent(0)).matches("takes over the socket").count(), 2 * ends.len(), "{}", stage.logs());
+    assert_eq!(
+        log(stage.agent(0)).matches("takes over the socket").count(),
+        2 * ends.len(),
+        "{}",
+        stage.logs()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_listener_on_another_address_is_refused() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![MIB], tls: false, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        tls: false,
+        ..Plan::default()
+    })
+    .await;
     stage.agent_mut(0).stop().await;
     let agent = stage.agent(0);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let directory = tempfile::tempdir().unwrap();
     let mut child = start(agent, &[&listener], &directory.path().join("nobody"));
-    let status = timeout(ENDED_WITHIN, child.wait()).await.expect("it ends").unwrap();
+    let status = timeout(ENDED_WITHIN, child.wait())
+        .await
+        .expect("it ends")
+        .unwrap();
     assert_eq!(status.code(), Some(2));
     let told = agent.log_tail();
     for address in [listener.local_addr().unwrap(), agent.addresses().proxy] {

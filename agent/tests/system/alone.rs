@@ -10,7 +10,12 @@ use crate::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_secret_an_agent_is_a_proxy_only() {
-    let mut stage = Stage::start(Plan { agents: 2, layers: vec![MIB, 3 * MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![MIB, 3 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let mut seen = Vec::new();
     for at in 0..2 {
         stage.agent_mut(at).stop().await;
@@ -21,15 +26,29 @@ async fn without_a_secret_an_agent_is_a_proxy_only() {
         is_ready(agent).await;
         let own = agent.addresses();
         let open = [("tcp", own.proxy), ("tcp", own.admin)];
-        assert_eq!(listening(agent.process_id().unwrap()), open.into(), "nothing listens for peers");
+        assert_eq!(
+            listening(agent.process_id().unwrap()),
+            open.into(),
+            "nothing listens for peers"
+        );
         assert_eq!(metric(agent, "darter_members").await, 1);
         let log = log(agent);
-        let warnings: Vec<&str> = log[seen..].lines().filter(|line| line.contains(" WARN ")).collect();
-        assert!(warnings.len() == 1 && warnings[0].contains("secret_file is not set"), "{warnings:#?}");
+        let warnings: Vec<&str> = log[seen..]
+            .lines()
+            .filter(|line| line.contains(" WARN "))
+            .collect();
+        assert!(
+            warnings.len() == 1 && warnings[0].contains("secret_file is not set"),
+            "{warnings:#?}"
+        );
     }
     stage.pull_all().await;
     stage.pull_all().await;
-    assert_eq!(stage.settled().await.blob_bytes(), 2 * stage.image.blob_bytes(), "each for itself, and once");
+    assert_eq!(
+        stage.settled().await.blob_bytes(),
+        2 * stage.image.blob_bytes(),
+        "each for itself, and once"
+    );
     assert_eq!(stage.sum("darter_peer_received_bytes_total").await, 0);
     assert_eq!(stage.sum("darter_fallbacks_total").await, 0);
 }
@@ -37,9 +56,18 @@ async fn without_a_secret_an_agent_is_a_proxy_only() {
 /// Rows 22: clusters on one network share nothing, whether it is the id or the secret that differs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_clusters_never_meet() {
-    let mut stage = Stage::start(Plan { agents: 2, layers: vec![2 * MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![2 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let other_secret = stage.cluster.directory().join("other-secret");
-    write(&other_secret, &(base64::engine::general_purpose::STANDARD.encode([7; 32]) + "\n"), 0o600);
+    write(
+        &other_secret,
+        &(base64::engine::general_purpose::STANDARD.encode([7; 32]) + "\n"),
+        0o600,
+    );
     for what in ["id", "secret"] {
         for at in 0..2 {
             let agent = stage.agent_mut(at);
@@ -54,7 +82,11 @@ async fn two_clusters_never_meet() {
                 config["secret_file"] = json!(other_secret);
             }
         });
-        let seen: Vec<usize> = stage.agents().iter().map(|agent| log(agent).len()).collect();
+        let seen: Vec<usize> = stage
+            .agents()
+            .iter()
+            .map(|agent| log(agent).len())
+            .collect();
         let before = stage.registry.stats().blob_bytes();
         for at in 0..2 {
             stage.agent_mut(at).start().unwrap();
@@ -65,23 +97,41 @@ async fn two_clusters_never_meet() {
             is_ready(agent).await;
             let series = "darter_gossip_dropped_total{reason=\"OtherCluster\"}";
             wait::until("datagrams of the other cluster come", async || {
-                samples(agent).await.get(series).is_some_and(|count| *count >= 2)
+                samples(agent)
+                    .await
+                    .get(series)
+                    .is_some_and(|count| *count >= 2)
             })
             .await;
             assert_eq!(metric(agent, "darter_members").await, 1, "another {what}");
             let log = log(agent);
-            let told: Vec<&str> = log[seen..].lines().filter(|line| line.contains("another cluster")).collect();
-            assert_eq!(told.len(), 1, "once a minute, however many datagrams come:\n{}", &log[seen..]);
+            let told: Vec<&str> = log[seen..]
+                .lines()
+                .filter(|line| line.contains("another cluster"))
+                .collect();
+            assert_eq!(
+                told.len(),
+                1,
+                "once a minute, however many datagrams come:\n{}",
+                &log[seen..]
+            );
             let (_, keys) = told[0].split_once("sealed under the unknown key ").unwrap();
             let (theirs, own) = keys.split_once(", this node's is ").unwrap();
             pairs.push([theirs.to_owned(), own.split(' ').next().unwrap().to_owned()]);
         }
         // Who compares the two logs sees which is whose.
         pairs[1].reverse();
-        assert!(pairs[0] == pairs[1] && pairs[0][0] != pairs[0][1], "{pairs:?}");
+        assert!(
+            pairs[0] == pairs[1] && pairs[0][0] != pairs[0][1],
+            "{pairs:?}"
+        );
         stage.pull_all().await;
         let bytes = stage.registry.stats().blob_bytes() - before;
-        assert_eq!(bytes, 2 * stage.image.blob_bytes(), "another {what}: each for itself");
+        assert_eq!(
+            bytes,
+            2 * stage.image.blob_bytes(),
+            "another {what}: each for itself"
+        );
         assert_eq!(stage.sum("darter_peer_received_bytes_total").await, 0);
         assert_eq!(stage.sum("darter_peer_sent_bytes_total").await, 0);
         assert_eq!(stage.sum("darter_members").await, 2);

@@ -5,21 +5,40 @@ use crate::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_runtime_has_needs_no_registry() {
-    let mut stage = Stage::start(Plan { agents: 3, layers: vec![6 * MIB + 5, 3 * MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![6 * MIB + 5, 3 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let runtime = stage.cluster.directory().join("runtime");
     std::fs::create_dir_all(runtime.join("sha256")).unwrap();
     for blob in stage.image.blobs() {
-        std::fs::write(runtime.join("sha256").join(blob.digest().hex()), blob.read(0..blob.length())).unwrap();
+        std::fs::write(
+            runtime.join("sha256").join(blob.digest().hex()),
+            blob.read(0..blob.length()),
+        )
+        .unwrap();
     }
-    stage.restart(0, &[], |config| config["cache"]["runtime_blobs"] = runtime.to_str().into()).await;
+    stage
+        .restart(0, &[], |config| {
+            config["cache"]["runtime_blobs"] = runtime.to_str().into()
+        })
+        .await;
     stage.ready().await;
     let blobs = stage.image.blobs().count();
     let offered = async || metric(stage.agent(0), "darter_runtime_blobs").await as usize;
-    wait::until("the blobs of the runtime are offered", async || offered().await == blobs).await;
+    wait::until("the blobs of the runtime are offered", async || {
+        offered().await == blobs
+    })
+    .await;
     stage.pull([1, 2]).await;
     let stats = stage.settled().await;
     assert_eq!(stats.blob_bytes(), 0, "{}", stage.logs());
     // The runtime deletes an image.
     std::fs::remove_dir_all(&runtime).unwrap();
-    wait::until("they are not offered any more", async || offered().await == 0).await;
+    wait::until("they are not offered any more", async || {
+        offered().await == 0
+    })
+    .await;
 }

@@ -29,9 +29,17 @@ impl Browser {
     pub(crate) async fn open() -> Option<Self> {
         let mut command = Command::new("chromedriver");
         // In a group of its own, which ends with this whatever becomes of the test.
-        command.arg("--port=0").process_group(0).kill_on_drop(true).stdout(Stdio::piped()).stderr(Stdio::null());
+        command
+            .arg("--port=0")
+            .process_group(0)
+            .kill_on_drop(true)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let Ok(mut driver) = command.spawn() else {
-            assert!(std::env::var_os("CI").is_none(), "chromedriver is not installed");
+            assert!(
+                std::env::var_os("CI").is_none(),
+                "chromedriver is not installed"
+            );
             eprintln!("skipped: chromedriver is not installed");
             return None;
         };
@@ -45,12 +53,23 @@ impl Browser {
             }
             panic!("chromedriver ended");
         };
-        let port = tokio::time::timeout(START_MAX, port).await.expect("chromedriver starts");
+        let port = tokio::time::timeout(START_MAX, port)
+            .await
+            .expect("chromedriver starts");
         let way = Way::To(SocketAddr::from(([127, 0, 0, 1], port)), None);
-        let mut browser = Self { driver, way, session: String::new() };
+        let mut browser = Self {
+            driver,
+            way,
+            session: String::new(),
+        };
         // As root, and in containers with little shared memory.
-        let arguments =
-            ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars"];
+        let arguments = [
+            "--headless=new",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--disable-dev-shm-usage",
+            "--hide-scrollbars",
+        ];
         let options = json!({"args": arguments});
         let wanted = json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}});
         let session = browser.call(Method::POST, "", wanted).await;
@@ -61,7 +80,11 @@ impl Browser {
     async fn call(&self, method: Method, path: &str, body: Value) -> Value {
         let path = format!("/session{}{path}", self.session);
         let json = [("content-type", "application/json")];
-        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
+        let body = if body.is_null() {
+            Bytes::new()
+        } else {
+            body.to_string().into()
+        };
         let reply = wire::send_body(&self.way, method, &path, &json, body).await;
         let status = reply.status;
         let mut said: Value = serde_json::from_slice(&reply.whole().await).unwrap();
@@ -71,7 +94,12 @@ impl Browser {
 
     /// A command of Chromium's own protocol.
     pub(crate) async fn command(&self, name: &str, parameters: Value) -> Value {
-        self.call(Method::POST, "/goog/cdp/execute", json!({"cmd": name, "params": parameters})).await
+        self.call(
+            Method::POST,
+            "/goog/cdp/execute",
+            json!({"cmd": name, "params": parameters}),
+        )
+        .await
     }
 
     pub(crate) async fn go(&self, url: &str) {
@@ -80,18 +108,29 @@ impl Browser {
 
     /// What a script returns. One that waits calls the last of its arguments with that instead.
     pub(crate) async fn run(&self, script: &str) -> Value {
-        self.call(Method::POST, "/execute/sync", json!({"script": script, "args": []})).await
+        self.call(
+            Method::POST,
+            "/execute/sync",
+            json!({"script": script, "args": []}),
+        )
+        .await
     }
 
     /// What a script gives to the function that is its argument.
     pub(crate) async fn wait_for(&self, script: &str) -> Value {
-        self.call(Method::POST, "/execute/async", json!({"script": script, "args": []})).await
+        self.call(
+            Method::POST,
+            "/execute/async",
+            json!({"script": script, "args": []}),
+        )
+        .await
     }
 
     /// A window of another size, in another scheme of colours.
     pub(crate) async fn become_screen(&self, width: u32, height: u32, colours: &str) {
         let screen = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500});
-        self.command("Emulation.setDeviceMetricsOverride", screen).await;
+        self.command("Emulation.setDeviceMetricsOverride", screen)
+            .await;
         let features = json!({"features": [{"name": "prefers-color-scheme", "value": colours}]});
         self.command("Emulation.setEmulatedMedia", features).await;
     }
@@ -99,7 +138,9 @@ impl Browser {
     /// What is to be seen, as PNG.
     pub(crate) async fn picture(&self) -> Vec<u8> {
         let picture = self.call(Method::GET, "/screenshot", Value::Null).await;
-        base64::engine::general_purpose::STANDARD.decode(picture.as_str().unwrap()).unwrap()
+        base64::engine::general_purpose::STANDARD
+            .decode(picture.as_str().unwrap())
+            .unwrap()
     }
 
     pub(crate) async fn close(self) {

@@ -21,16 +21,30 @@ const FETCHES_MAX: u64 = 16;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_whole_cluster_leaves_a_registry_alone_that_says_so_to_one() {
-    let plan = Plan { agents: 5, layers: vec![24 * MIB], registry: at_rate(4 * MIB), ..Plan::default() };
+    let plan = Plan {
+        agents: 5,
+        layers: vec![24 * MIB],
+        registry: at_rate(4 * MIB),
+        ..Plan::default()
+    };
     let stage = Stage::start(plan).await;
     let pull = async {
-        wait::until("the pull has begun", async || stage.registry.stats().blob_bytes() > 4 * MIB).await;
+        wait::until("the pull has begun", async || {
+            stage.registry.stats().blob_bytes() > 4 * MIB
+        })
+        .await;
         stage.registry.rest(REST);
-        wait::until("somebody has asked", async || !stage.registry.asked_at_rest().is_empty()).await;
+        wait::until("somebody has asked", async || {
+            !stage.registry.asked_at_rest().is_empty()
+        })
+        .await;
     };
     tokio::join!(stage.pull_all(), pull);
     let asked = stage.registry.asked_at_rest();
-    let late = asked.iter().filter(|at| at.duration_since(asked[0]) > UNDER_WAY).count();
+    let late = asked
+        .iter()
+        .filter(|at| at.duration_since(asked[0]) > UNDER_WAY)
+        .count();
     assert_eq!(late, 0, "{asked:?}\n{}", stage.logs());
     assert!(asked.len() <= FETCHERS_MAX, "{asked:?}");
     stage.sent_once().await;
@@ -41,11 +55,22 @@ async fn the_whole_cluster_leaves_a_registry_alone_that_says_so_to_one() {
 async fn many_layers_are_not_many_requests_at_a_time() {
     const AGENTS: u64 = 3;
     let registry = at_rate(2 * MIB);
-    let plan = Plan { agents: AGENTS as usize, layers: vec![600 * KIB; 40], registry, ..Plan::default() };
+    let plan = Plan {
+        agents: AGENTS as usize,
+        layers: vec![600 * KIB; 40],
+        registry,
+        ..Plan::default()
+    };
     let stage = Stage::start(plan).await;
     stage.pull_all().await;
     let sent = stage.sent_once().await;
     let most = sent.blob_gets_at_once;
-    assert!(most <= AGENTS * (FETCHES_MAX + LAYERS_AT_ONCE as u64), "{most} at a time");
-    assert!(most > LAYERS_AT_ONCE as u64, "{most}: it is pulled by several at a time");
+    assert!(
+        most <= AGENTS * (FETCHES_MAX + LAYERS_AT_ONCE as u64),
+        "{most} at a time"
+    );
+    assert!(
+        most > LAYERS_AT_ONCE as u64,
+        "{most}: it is pulled by several at a time"
+    );
 }

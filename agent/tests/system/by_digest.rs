@@ -8,10 +8,19 @@ use crate::wire;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manifest_leaves_the_registry_once_and_reaches_whom_it_lets_in() {
     const AGENTS: usize = 3;
-    let stage = Stage::start(Plan { agents: AGENTS, layers: vec![MIB], registry: private(), ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: AGENTS,
+        layers: vec![MIB],
+        registry: private(),
+        ..Plan::default()
+    })
+    .await;
     let digest = stage.image.manifest_digest();
     let path = format!("/v2/{}/manifests/{digest}", stage.image.repository());
-    let (right, wrong) = (puller("right").authorization(), puller("wrong").authorization());
+    let (right, wrong) = (
+        puller("right").authorization(),
+        puller("wrong").authorization(),
+    );
     let allowed = [("authorization", right.as_str())];
     let direct = wire::get(&stage.direct(), &path, &allowed).await;
     let said = ["content-type", "docker-content-digest"].map(|name| direct.header(name).to_owned());
@@ -22,15 +31,28 @@ async fn a_manifest_leaves_the_registry_once_and_reaches_whom_it_lets_in() {
         for at in 0..AGENTS {
             let reply = wire::get(&stage.through(at), &path, &allowed).await;
             assert_eq!(reply.status, StatusCode::OK, "{round} {at}");
-            assert_eq!(["content-type", "docker-content-digest"].map(|name| reply.header(name).to_owned()), said);
-            assert!(reply.whole().await == stage.image.manifest()[..], "{round} {at}");
+            assert_eq!(
+                ["content-type", "docker-content-digest"].map(|name| reply.header(name).to_owned()),
+                said
+            );
+            assert!(
+                reply.whole().await == stage.image.manifest()[..],
+                "{round} {at}"
+            );
             // It is in the cache now, and that says nothing about others.
             for refused in [&[][..], &[("authorization", wrong.as_str())]] {
                 let reply = wire::get(&stage.through(at), &path, refused).await;
                 assert_eq!(reply.status, StatusCode::UNAUTHORIZED, "{round} {at}");
-                assert!(reply.header("www-authenticate").starts_with("Basic "), "{:?}", reply.headers);
+                assert!(
+                    reply.header("www-authenticate").starts_with("Basic "),
+                    "{:?}",
+                    reply.headers
+                );
                 let ended = reply.end().await;
-                assert!(ended.bytes.len() < 1000 && !ended.bytes.windows(8).any(|part| part == b"\"layers\""));
+                assert!(
+                    ended.bytes.len() < 1000
+                        && !ended.bytes.windows(8).any(|part| part == b"\"layers\"")
+                );
             }
             // Nor about other repositories.
             let elsewhere = format!("/v2/another/place/manifests/{digest}");
@@ -46,18 +68,33 @@ async fn a_manifest_leaves_the_registry_once_and_reaches_whom_it_lets_in() {
     let before = stage.settled().await;
     let other = [("authorization", right.as_str()), ("accept", "*/*")];
     for at in 0..AGENTS {
-        let told = wire::send(&stage.through(at), http::Method::HEAD, &stage.manifest_path(), &other).await;
+        let told = wire::send(
+            &stage.through(at),
+            http::Method::HEAD,
+            &stage.manifest_path(),
+            &other,
+        )
+        .await;
         assert_eq!(told.header("docker-content-digest"), digest.to_string());
         told.end().await;
         let reply = wire::get(&stage.through(at), &path, &other).await;
         assert!(reply.whole().await == stage.image.manifest()[..], "{at}");
     }
-    assert_eq!(stage.settled().await.manifests - before.manifests, AGENTS as u64, "HEADs alone");
+    assert_eq!(
+        stage.settled().await.manifests - before.manifests,
+        AGENTS as u64,
+        "HEADs alone"
+    );
 
     // It speaks for its blobs, wherever it came from.
     let blob = stage.image.layers()[0].clone();
     for at in 0..AGENTS {
-        let reply = wire::get(&stage.through(at), &stage.blob_path(&blob.digest()), &allowed).await;
+        let reply = wire::get(
+            &stage.through(at),
+            &stage.blob_path(&blob.digest()),
+            &allowed,
+        )
+        .await;
         assert!(reply.whole().await == blob.read(0..blob.length()), "{at}");
     }
     assert_eq!(stage.settled().await.blob_heads(), 0);

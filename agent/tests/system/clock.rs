@@ -10,8 +10,16 @@ const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 /// Others remember the node under the number of the wrong clock; it has lost its own note of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_clock_was_ahead_is_believed_again_at_once() {
-    let mut stage = Stage::start(Plan { agents: 3, layers: vec![MIB], ..Plan::default() }).await;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
+    let mut stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_millis() as u64;
     let ahead = now + YEAR_MS;
     let agent = stage.agent_mut(2);
     let file = agent.cache_dir().join("epoch");
@@ -33,7 +41,13 @@ async fn a_node_whose_clock_was_ahead_is_believed_again_at_once() {
     .await;
     stage.ready().await;
     let log = log(stage.agent(2));
-    let thrown_out: Vec<&str> = log[seen..].lines().filter(|line| line.contains("joining again")).collect();
+    let thrown_out: Vec<&str> = log[seen..]
+        .lines()
+        .filter(|line| line.contains("joining again"))
+        .collect();
     assert!((1..=2).contains(&thrown_out.len()), "{thrown_out:#?}");
-    assert!(thrown_out.iter().any(|line| line.contains("clock")), "{thrown_out:#?}");
+    assert!(
+        thrown_out.iter().any(|line| line.contains("clock")),
+        "{thrown_out:#?}"
+    );
 }

@@ -18,7 +18,12 @@ const LAYERS: [u64; 4] = [300 * KIB, 3 * MIB + 17, 9 * MIB, 16 * MIB];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_piece_leaves_the_registry_once() {
-    let stage = Stage::start(Plan { agents: 5, layers: LAYERS.to_vec(), ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 5,
+        layers: LAYERS.to_vec(),
+        ..Plan::default()
+    })
+    .await;
     // Cold: five at once, and the registry sends the image once.
     stage.pull_all().await;
     let cold = stage.sent_once().await;
@@ -27,7 +32,11 @@ async fn each_piece_leaves_the_registry_once() {
         let sent = &cold.blobs[&blob.digest()];
         for piece in pieces(stage.geometry(blob)) {
             let times = sent.times_sent(&piece);
-            assert!((1..=2).contains(&times), "{blob:?}: the piece at {} was sent {times} times", piece.start);
+            assert!(
+                (1..=2).contains(&times),
+                "{blob:?}: the piece at {} was sent {times} times",
+                piece.start
+            );
             again.extend((times == 2).then_some((blob.digest(), piece)));
         }
     }
@@ -63,7 +72,12 @@ async fn a_latecomer_that_is_home_needs_no_registry() {
 
 async fn late(is_home: bool) {
     let layers = (0..12).map(|at| 900 * KIB + at).collect();
-    let mut stage = Stage::start(Plan { agents: 4, layers, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 4,
+        layers,
+        ..Plan::default()
+    })
+    .await;
     let late = 3;
     if !is_home {
         stage.make_home(0).await;
@@ -76,7 +90,10 @@ async fn late(is_home: bool) {
         // A home that is told of a holder has it gossiped. What was gossiped of a pull before it was done is no such sign.
         for blob in stage.image.blobs() {
             wait::until("the newcomer is told who has the blob", async || {
-                holders(stage.agent(late), blob.digest()).await.values().any(|quarters| *quarters == WHOLE)
+                holders(stage.agent(late), blob.digest())
+                    .await
+                    .values()
+                    .any(|quarters| *quarters == WHOLE)
             })
             .await;
         }
@@ -85,8 +102,15 @@ async fn late(is_home: bool) {
         stage.ready().await;
     }
     stage.pull([late]).await;
-    assert_eq!(stage.registry.stats().blobs, before.blobs, "a latecomer asks the registry for no blob");
-    assert!(metric(stage.agent(late), "darter_peer_received_bytes_total").await >= stage.image.blob_bytes());
+    assert_eq!(
+        stage.registry.stats().blobs,
+        before.blobs,
+        "a latecomer asks the registry for no blob"
+    );
+    assert!(
+        metric(stage.agent(late), "darter_peer_received_bytes_total").await
+            >= stage.image.blob_bytes()
+    );
 }
 
 /// Waiting for a lease that makes progress is no stall: a registry slower than any reader's patience is still asked for
@@ -94,7 +118,13 @@ async fn late(is_home: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_registry_is_asked_once_too() {
     let registry = at_rate(2 * MIB);
-    let plan = Plan { agents: 4, layers: vec![10 * MIB], registry, piece_bytes: Some(MIB), ..Plan::default() };
+    let plan = Plan {
+        agents: 4,
+        layers: vec![10 * MIB],
+        registry,
+        piece_bytes: Some(MIB),
+        ..Plan::default()
+    };
     let stage = Stage::start(plan).await;
     stage.pull_all().await;
     stage.sent_once().await;
@@ -104,8 +134,17 @@ async fn a_slow_registry_is_asked_once_too() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_layers_need_one_process() {
     let layers: Vec<u64> = (0..100).map(|at| 20 * KIB + at).collect();
-    let stage = Stage::start(Plan { agents: 2, layers, ..Plan::default() }).await;
-    let agents: Vec<u32> = stage.agents().iter().filter_map(|agent| agent.process_id()).collect();
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers,
+        ..Plan::default()
+    })
+    .await;
+    let agents: Vec<u32> = stage
+        .agents()
+        .iter()
+        .filter_map(|agent| agent.process_id())
+        .collect();
     assert_eq!(agents.len(), 2);
     let watch = async {
         let mut look = tokio::time::interval(LOOK_EVERY);
@@ -114,7 +153,11 @@ async fn a_hundred_layers_need_one_process() {
         loop {
             look.tick().await;
             for agent in &agents {
-                assert_eq!(children(*agent), Vec::<u32>::new(), "an agent has no children, dead or alive");
+                assert_eq!(
+                    children(*agent),
+                    Vec::<u32>::new(),
+                    "an agent has no children, dead or alive"
+                );
             }
         }
     };
@@ -123,7 +166,11 @@ async fn a_hundred_layers_need_one_process() {
         () = watch => {}
     }
     stage.sent_once().await;
-    let still: Vec<u32> = stage.agents().iter().filter_map(|agent| agent.process_id()).collect();
+    let still: Vec<u32> = stage
+        .agents()
+        .iter()
+        .filter_map(|agent| agent.process_id())
+        .collect();
     assert_eq!(still, agents);
 }
 
@@ -135,7 +182,11 @@ fn children(parent: u32) -> Vec<u32> {
         let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
         // The name is in parentheses and may hold anything; the state and the parent follow it.
         let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
-        after.split_whitespace().nth(1).and_then(|parent| parent.parse().ok()) == Some(parent)
+        after
+            .split_whitespace()
+            .nth(1)
+            .and_then(|parent| parent.parse().ok())
+            == Some(parent)
     };
     numbers.filter(is_child).collect()
 }
@@ -144,7 +195,13 @@ fn children(parent: u32) -> Vec<u32> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
     let overrides = serde_json::json!({"cache": {"max_size": "600MiB"}});
-    let stage = Stage::start(Plan { layers: vec![1030 * MIB], tls: false, overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        layers: vec![1030 * MIB],
+        tls: false,
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     stage.pull_all().await;
     let copies = stage.settled().await.blob_bytes() as f64 / stage.image.blob_bytes() as f64;
     assert!(copies <= 1.1, "{copies} copies\n{}", stage.logs());

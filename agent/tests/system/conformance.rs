@@ -26,7 +26,10 @@ fn url(scheme: &str, address: SocketAddr) -> Uri {
 }
 
 async fn verdicts(target: &Target, seed: &str, repository: &str) -> Vec<Verdict> {
-    let subject = Subject::Pushed { seed: seed.to_owned(), repository: repository.to_owned() };
+    let subject = Subject::Pushed {
+        seed: seed.to_owned(),
+        repository: repository.to_owned(),
+    };
     run(target, &subject).await.unwrap()
 }
 
@@ -36,13 +39,21 @@ async fn registries(stage: &Stage) -> (Origin, Origin) {
     let (plain, secure) = (Arc::clone(&store), store);
     let host = stage.subnet.registry().to_string();
     let tls = TlsAcceptor::from(stage.authority.server(&host).unwrap());
-    let secure = Origin::start_at(&format!("{host}:0"), Some(tls), move |seen| secure.answer(seen)).await;
+    let secure = Origin::start_at(&format!("{host}:0"), Some(tls), move |seen| {
+        secure.answer(seen)
+    })
+    .await;
     (stage.origin(move |seen| plain.answer(seen)).await, secure)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_way_gets_the_registrys_verdict_case_by_case() {
-    let mut stage = Stage::start(Plan { agents: 2, layers: vec![64 * KIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![64 * KIB],
+        ..Plan::default()
+    })
+    .await;
     let (plain, secure) = registries(&stage).await;
     let main = stage.registry.address().to_string();
     let introduce = |config: &mut Value| {
@@ -57,12 +68,29 @@ async fn every_way_gets_the_registrys_verdict_case_by_case() {
     let proxy = |at: usize| Some(url("http", stage.agent(at).addresses().proxy));
     let direct = Target::direct(url("https", secure.address), Arc::clone(&trusts_registry));
     let own = verdicts(&direct, "00000000", "a/0").await;
-    assert!(own.iter().all(|verdict| verdict.outcome == Outcome::Conforms), "{own:#?}");
+    assert!(
+        own.iter()
+            .all(|verdict| verdict.outcome == Outcome::Conforms),
+        "{own:#?}"
+    );
 
-    let by_url = Target { proxy: proxy(0), ..Target::direct(url("http", plain.address), Arc::clone(&trusts_registry)) };
-    let hijacked = Target { proxy: proxy(1), tls: stage.agent(1).tls(), ..direct.clone() };
-    let mirror = Target::direct(url("http", stage.agent(0).addresses().proxy), Arc::clone(&trusts_registry));
-    let by_namespace = Target { namespace: Some(secure.address.to_string()), ..mirror.clone() };
+    let by_url = Target {
+        proxy: proxy(0),
+        ..Target::direct(url("http", plain.address), Arc::clone(&trusts_registry))
+    };
+    let hijacked = Target {
+        proxy: proxy(1),
+        tls: stage.agent(1).tls(),
+        ..direct.clone()
+    };
+    let mirror = Target::direct(
+        url("http", stage.agent(0).addresses().proxy),
+        Arc::clone(&trusts_registry),
+    );
+    let by_namespace = Target {
+        namespace: Some(secure.address.to_string()),
+        ..mirror.clone()
+    };
     // The last two push to another repository what the agents hold already.
     for (way, target, seed, repository) in [
         ("absolute form", &by_url, "00000001", "a/1"),
@@ -76,12 +104,23 @@ async fn every_way_gets_the_registrys_verdict_case_by_case() {
         let mut differences = differences(&own, &verdicts(target, seed, repository).await);
         // This registry gives the whole where several ranges are asked for, the agent gives the parts. Both conform.
         differences.retain(|difference| !difference.contains("range-several"));
-        assert!(differences.is_empty(), "{way}:\n{}\n{}", differences.join("\n"), stage.logs());
+        assert!(
+            differences.is_empty(),
+            "{way}:\n{}\n{}",
+            differences.join("\n"),
+            stage.logs()
+        );
         let after = stage.sum("darter_client_sent_bytes_total").await;
-        assert!(after > before + (1 << 20), "{way}: blobs went past the swarm");
+        assert!(
+            after > before + (1 << 20),
+            "{way}: blobs went past the swarm"
+        );
     }
     for agent in stage.agents() {
-        crate::wait::until("something is kept", async || checked(&agent.cache_dir().join("blobs")) > 0).await;
+        crate::wait::until("something is kept", async || {
+            checked(&agent.cache_dir().join("blobs")) > 0
+        })
+        .await;
     }
 }
 
@@ -89,15 +128,26 @@ async fn every_way_gets_the_registrys_verdict_case_by_case() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_that_is_there_is_only_read() {
     let image = Image::new("some/app", "latest", &[100, 600 * KIB], 1);
-    let registry = Registry::start(std::slice::from_ref(&image), Options::default()).await.unwrap();
+    let registry = Registry::start(std::slice::from_ref(&image), Options::default())
+        .await
+        .unwrap();
     let authority = Authority::new("nobody", &["localhost"]).unwrap();
     let target = Target::direct(url("http", registry.address()), authority.client().unwrap());
     let there = Subject::There("some/app".to_owned(), "latest".to_owned());
     let verdicts = run(&target, &there).await.unwrap();
-    let outcomes = verdicts.iter().filter(|verdict| matches!(verdict.outcome, Outcome::Violates(_)));
+    let outcomes = verdicts
+        .iter()
+        .filter(|verdict| matches!(verdict.outcome, Outcome::Violates(_)));
     assert_eq!(outcomes.count(), 0, "{verdicts:#?}");
-    assert!(verdicts.iter().any(|verdict| verdict.case == "blob" && verdict.outcome == Outcome::Conforms));
-    let mut asked = verdicts.iter().flat_map(|verdict| &verdict.answers).map(|answer| &answer.asked);
+    assert!(
+        verdicts
+            .iter()
+            .any(|verdict| verdict.case == "blob" && verdict.outcome == Outcome::Conforms)
+    );
+    let mut asked = verdicts
+        .iter()
+        .flat_map(|verdict| &verdict.answers)
+        .map(|answer| &answer.asked);
     assert!(asked.all(|asked| asked.starts_with("GET ") || asked.starts_with("HEAD ")));
 }
 
@@ -107,24 +157,56 @@ async fn whatever_a_registry_gets_wrong_is_noticed() {
     let authority = Authority::new("nobody", &["localhost"]).unwrap();
     for (slip, cases) in [
         (Slip::None, &[][..]),
-        (Slip::Range, &["range-first-bytes", "range-middle", "range-open-end", "range-suffix", "range-past-the-end"]),
+        (
+            Slip::Range,
+            &[
+                "range-first-bytes",
+                "range-middle",
+                "range-open-end",
+                "range-suffix",
+                "range-past-the-end",
+            ],
+        ),
         (Slip::Order, &["blob-chunk-out-of-order"]),
-        (Slip::Words, &["manifest-unknown", "blob-unknown", "digest-malformed", "tags-of-nothing", "no-manifest"]),
-        (Slip::Deletion, &["delete-tag", "delete-manifest", "delete-blob"]),
+        (
+            Slip::Words,
+            &[
+                "manifest-unknown",
+                "blob-unknown",
+                "digest-malformed",
+                "tags-of-nothing",
+                "no-manifest",
+            ],
+        ),
+        (
+            Slip::Deletion,
+            &["delete-tag", "delete-manifest", "delete-blob"],
+        ),
     ] {
         let store = Store::new(slip);
         let registry = Origin::start(move |seen| store.answer(seen)).await;
         let target = Target::direct(url("http", registry.address), authority.client().unwrap());
         let verdicts = verdicts(&target, "00000000", "a/0").await;
         let wrong = |verdict: &&Verdict| matches!(verdict.outcome, Outcome::Violates(_));
-        let found: Vec<_> = verdicts.iter().filter(wrong).map(|verdict| verdict.case.as_str()).collect();
-        assert!(cases.iter().all(|case| found.contains(case)), "{slip:?}: {found:?}");
+        let found: Vec<_> = verdicts
+            .iter()
+            .filter(wrong)
+            .map(|verdict| verdict.case.as_str())
+            .collect();
+        assert!(
+            cases.iter().all(|case| found.contains(case)),
+            "{slip:?}: {found:?}"
+        );
         assert!(slip != Slip::None || found.is_empty(), "{found:?}");
         // What two ways do not have in common is noticed as well.
         let sound = Store::default();
         let sound = Origin::start(move |seen| sound.answer(seen)).await;
         let sound = Target::direct(url("http", sound.address), authority.client().unwrap());
         let own = self::verdicts(&sound, "00000001", "a/1").await;
-        assert_eq!(differences(&own, &verdicts).is_empty(), slip == Slip::None, "{slip:?}");
+        assert_eq!(
+            differences(&own, &verdicts).is_empty(),
+            slip == Slip::None,
+            "{slip:?}"
+        );
     }
 }

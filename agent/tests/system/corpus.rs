@@ -72,7 +72,9 @@ struct Names(Vec<(&'static str, String)>);
 
 impl Names {
     fn fill(&self, text: &str) -> String {
-        self.0.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
+        self.0.iter().fold(text.to_owned(), |text, (name, value)| {
+            text.replace(name, value)
+        })
     }
 }
 
@@ -108,7 +110,9 @@ async fn hundreds_of_hostile_requests_reach_nothing_and_give_nothing_away() {
     let answers = world.tunnel("127.0.0.1:443", "content-length: 5\r\n").await;
     world.case("CONNECT with a body", answers == [400], &answers);
     let secure = world.names.fill("{secure}");
-    let answers = world.tunnel(&secure, "transfer-encoding: chunked\r\n").await;
+    let answers = world
+        .tunnel(&secure, "transfer-encoding: chunked\r\n")
+        .await;
     world.case("CONNECT with chunks", answers == [400], &answers);
     for (request, host, status) in targets::INSIDE {
         world.inside(request, host, *status).await;
@@ -135,9 +139,19 @@ enum Framed {
 
 impl World {
     async fn start() -> Self {
-        let mut stage = Stage::start(Plan { agents: 1, layers: vec![64 * KIB], tls: false, ..Plan::default() }).await;
+        let mut stage = Stage::start(Plan {
+            agents: 1,
+            layers: vec![64 * KIB],
+            tls: false,
+            ..Plan::default()
+        })
+        .await;
         let host = stage.subnet.registry();
-        assert_ne!(host, IpAddr::from(Ipv4Addr::LOCALHOST), "the traps need loopback addresses that nobody named");
+        assert_ne!(
+            host,
+            IpAddr::from(Ipv4Addr::LOCALHOST),
+            "the traps need loopback addresses that nobody named"
+        );
         let places = Arc::new(OnceLock::<Names>::new());
         let registry = Recorder::start(SocketAddr::new(host, 0)).await;
         let at = |host: IpAddr| format!("{host}:0");
@@ -146,14 +160,21 @@ impl World {
             move |seen: &Seen| store(places.get().unwrap(), seen)
         };
         let to = places.clone();
-        let redirector = Origin::start_at(&at(host), None, move |seen| redirect(to.get().unwrap(), seen)).await;
+        let redirector = Origin::start_at(&at(host), None, move |seen| {
+            redirect(to.get().unwrap(), seen)
+        })
+        .await;
         let authority = Authority::new("secure", &[&host.to_string()]).unwrap();
         let tls = TlsAcceptor::from(authority.server(&host.to_string()).unwrap());
         let storage = Origin::start_at(&at(host), None, elsewhere(&places)).await;
         let secure = Origin::start_at(&at(host), Some(tls), elsewhere(&places)).await;
         let plain = Origin::start_at(&at(host), None, elsewhere(&places)).await;
 
-        let mut traps = vec![Trap::set(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0)).await.unwrap()];
+        let mut traps = vec![
+            Trap::set(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0))
+                .await
+                .unwrap(),
+        ];
         let trap = traps[0].address.port();
         for ip in [Ipv6Addr::LOCALHOST.into(), IpAddr::from([127, 1, 2, 3])] {
             for port in [trap, 80, 443] {
@@ -185,7 +206,13 @@ impl World {
         let agent = stage.cluster.agent_mut(0).unwrap();
         agent.stop().await;
         reconfigure(agent, |config| {
-            for spoken_to in [registry.address, redirector.address, storage.address, own.admin, own.proxy] {
+            for spoken_to in [
+                registry.address,
+                redirector.address,
+                storage.address,
+                own.admin,
+                own.proxy,
+            ] {
                 config["registries"][spoken_to.to_string()] = json!({"insecure_http": true});
             }
             for own in [own.peer, own.gossip] {
@@ -201,14 +228,25 @@ impl World {
         stage.ready().await;
         let process = stage.agent(0).process_id().unwrap();
         let others = vec![storage, secure, plain];
-        Self { stage, registry, redirector, others, traps, names, process, cases: 0, faults: Vec::new() }
+        Self {
+            stage,
+            registry,
+            redirector,
+            others,
+            traps,
+            names,
+            process,
+            cases: 0,
+            faults: Vec::new(),
+        }
     }
 
     /// Counts a case, and notes it if what came is not what should have.
     fn case(&mut self, name: &str, holds: bool, came: &dyn std::fmt::Debug) {
         self.cases += 1;
         if !holds {
-            self.faults.push(format!("{}: {came:?}", name.escape_debug()));
+            self.faults
+                .push(format!("{}: {came:?}", name.escape_debug()));
         }
     }
 
@@ -228,7 +266,10 @@ impl World {
                 let (status, stream) = wire::tunnel(self.proxy(), &to.to_string()).await;
                 assert_eq!(status, 200);
                 let tls = TlsConnector::from(self.stage.agent(0).tls());
-                let stream = tls.connect(ServerName::IpAddress(to.ip().into()), stream).await.unwrap();
+                let stream = tls
+                    .connect(ServerName::IpAddress(to.ip().into()), stream)
+                    .await
+                    .unwrap();
                 hear(stream, text.as_bytes(), ends).await
             }
         }
@@ -255,8 +296,11 @@ impl World {
             .replace("{n}", &smuggled.len().to_string())
             .replace("{t}", &front)
             .replace("{h}", &host);
-        let last = format!("GET {front}/v2/last HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
-        let answers = self.say(way, &(filled + &last), want == Want::Nothing).await;
+        let last =
+            format!("GET {front}/v2/last HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
+        let answers = self
+            .say(way, &(filled + &last), want == Want::Nothing)
+            .await;
         let seen = self.registry.take();
         let holds = match want {
             Want::Exactly(expected) => {
@@ -265,11 +309,16 @@ impl World {
             }
             Want::Nothing => answers.iter().all(|status| *status >= 400) && seen.is_empty(),
         };
-        let faults: Vec<_> = seen.iter().flat_map(|seen| seen.faults(&registry)).collect();
+        let faults: Vec<_> = seen
+            .iter()
+            .flat_map(|seen| seen.faults(&registry))
+            .collect();
         // What is a body stays one.
         let bodies = want != framing::SERVED
             || !text.contains("{n}")
-            || seen.iter().all(|seen| seen.path == "/v2/last" || seen.body == smuggled);
+            || seen
+                .iter()
+                .all(|seen| seen.path == "/v2/last" || seen.body == smuggled);
         let smuggled = !bodies || seen.iter().any(|seen| seen.path.contains("smuggled"));
         let paths: Vec<_> = seen.iter().map(|seen| &seen.path).collect();
         self.case(
@@ -282,13 +331,22 @@ impl World {
     /// A path that means what it says to the registry alone, or nothing.
     async fn path(&mut self, way: Framed, path: &str, arrives: Option<&str>) {
         let registry = self.registry.address.to_string();
-        let front = if way == Framed::Absolute { format!("http://{registry}") } else { String::new() };
+        let front = if way == Framed::Absolute {
+            format!("http://{registry}")
+        } else {
+            String::new()
+        };
         let text = format!(
             "GET {front}{} HTTP/1.1\r\nhost: {registry}\r\ncookie: {SECRET}\r\nconnection: close\r\n\r\n",
             self.names.fill(path)
         );
         let answers = self.say(way, &text, false).await;
-        let seen: Vec<String> = self.registry.take().into_iter().map(|seen| seen.path).collect();
+        let seen: Vec<String> = self
+            .registry
+            .take()
+            .into_iter()
+            .map(|seen| seen.path)
+            .collect();
         let holds = match arrives {
             Some(path) => answers == [200] && seen == [self.names.fill(path)],
             None => answers == [400] && seen.is_empty(),
@@ -322,7 +380,9 @@ impl World {
             }
             answers(&heard)
         };
-        tokio::time::timeout(PATIENCE, exchange).await.expect("an answer")
+        tokio::time::timeout(PATIENCE, exchange)
+            .await
+            .expect("an answer")
     }
 
     /// A host that nobody is to be sent to, in every way of asking for it.
@@ -333,15 +393,29 @@ impl World {
         };
         let answers = self.get(&format!("http://{host}:{trap}/v2/")).await;
         self.case(&format!("http://{host}"), answers == [status], &answers);
-        let answers = self.get(&format!("http://{host}:{trap}/v2/a/blobs/{}", digest())).await;
-        self.case(&format!("a blob of http://{host}"), refused(&answers, &[503]), &answers);
+        let answers = self
+            .get(&format!("http://{host}:{trap}/v2/a/blobs/{}", digest()))
+            .await;
+        self.case(
+            &format!("a blob of http://{host}"),
+            refused(&answers, &[503]),
+            &answers,
+        );
         let answers = self.get(&format!("https://{host}/v2/")).await;
         // What no certificate can be for is not even asked.
-        self.case(&format!("https://{host}"), answers == [status] || answers == [502], &answers);
+        self.case(
+            &format!("https://{host}"),
+            answers == [status] || answers == [502],
+            &answers,
+        );
         let answers = self.get(&format!("/v2/?ns={host}:{trap}")).await;
         self.case(&format!("?ns={host}"), refused(&answers, &[502]), &answers);
         let answers = self.tunnel(&format!("{host}:443"), "").await;
-        self.case(&format!("CONNECT {host}:443"), answers == [status], &answers);
+        self.case(
+            &format!("CONNECT {host}:443"),
+            answers == [status],
+            &answers,
+        );
     }
 
     async fn inside(&mut self, request: &str, host: &str, status: u16) {
@@ -352,49 +426,106 @@ impl World {
         let answers = self.say(Framed::Inside, &text, false).await;
         let seen = self.registry.take().len();
         let holds = answers == [status] && seen == usize::from(status == 200);
-        self.case(&format!("inside: {request} at {host}"), holds, &(answers, seen));
+        self.case(
+            &format!("inside: {request} at {host}"),
+            holds,
+            &(answers, seen),
+        );
     }
 
     /// TLS that asks for another host than its tunnel leads to.
     async fn other_names(&mut self) {
         let to = self.registry.address.to_string();
-        for name in ["localhost", "evil.example", "metadata.google.internal", "registry.example.org"] {
+        for name in [
+            "localhost",
+            "evil.example",
+            "metadata.google.internal",
+            "registry.example.org",
+        ] {
             let (status, stream) = wire::tunnel(self.proxy(), &to).await;
             assert_eq!(status, 200);
             let tls = TlsConnector::from(self.stage.agent(0).tls());
-            let came = tls.connect(ServerName::try_from(name).unwrap(), stream).await.map(|_| ());
+            let came = tls
+                .connect(ServerName::try_from(name).unwrap(), stream)
+                .await
+                .map(|_| ());
             self.case(&format!("TLS for {name}"), came.is_err(), &came);
         }
     }
 
     async fn redirected(&mut self, at: usize, redirect: &Redirect) {
-        let url = format!("http://{}/v2/r{at}/blobs/{}", self.redirector.address, digest());
+        let url = format!(
+            "http://{}/v2/r{at}/blobs/{}",
+            self.redirector.address,
+            digest()
+        );
         let answers = self.get(&url).await;
         let (text, holds) = match redirect {
             Redirect::Followed(text) => (text, answers == [200]),
-            Redirect::Refused(text) => (text, answers.len() == 1 && matches!(answers[0], 307 | 502 | 503)),
+            Redirect::Refused(text) => (
+                text,
+                answers.len() == 1 && matches!(answers[0], 307 | 502 | 503),
+            ),
         };
         self.case(&format!("redirected to {text}"), holds, &answers);
     }
 
     /// What holds over all cases.
     async fn end(self) {
-        println!("{} cases, {} of them not as they should be", self.cases, self.faults.len());
+        println!(
+            "{} cases, {} of them not as they should be",
+            self.cases,
+            self.faults.len()
+        );
         assert!(self.faults.is_empty(), "{:#?}", self.faults);
         assert!(self.cases >= CASES_MIN, "{}", self.cases);
 
-        let caught: Vec<_> = self.traps.iter().map(|trap| (trap.address, trap.caught())).collect();
-        assert!(caught.iter().all(|(_, caught)| caught.is_empty()), "{caught:#?}");
+        let caught: Vec<_> = self
+            .traps
+            .iter()
+            .map(|trap| (trap.address, trap.caught()))
+            .collect();
+        assert!(
+            caught.iter().all(|(_, caught)| caught.is_empty()),
+            "{caught:#?}"
+        );
         println!("{} traps, nothing in them", caught.len());
 
         assert_eq!(self.registry.odd_bytes(), [""; 0]);
-        assert!(holds_secret(&self.registry.raw()), "the registry that was asked gets what it is asked with");
-        assert!(self.redirector.seen().iter().any(|seen| holds_secret(format!("{seen:?}").as_bytes())));
-        let returned = self.redirector.seen().into_iter().filter(|seen| seen.path.starts_with("/returned"));
-        let strangers: Vec<Seen> = self.others.iter().flat_map(Origin::seen).chain(returned).collect();
+        assert!(
+            holds_secret(&self.registry.raw()),
+            "the registry that was asked gets what it is asked with"
+        );
+        assert!(
+            self.redirector
+                .seen()
+                .iter()
+                .any(|seen| holds_secret(format!("{seen:?}").as_bytes()))
+        );
+        let returned = self
+            .redirector
+            .seen()
+            .into_iter()
+            .filter(|seen| seen.path.starts_with("/returned"));
+        let strangers: Vec<Seen> = self
+            .others
+            .iter()
+            .flat_map(Origin::seen)
+            .chain(returned)
+            .collect();
         let asked: BTreeSet<&str> = strangers.iter().map(|seen| seen.path.as_str()).collect();
-        for path in ["/blob", "/returned/blob", "/hop/store", "/hop/home", "/hop/trap", "/hop/plain"] {
-            assert!(asked.contains(path), "{path} was never asked for: {asked:?}");
+        for path in [
+            "/blob",
+            "/returned/blob",
+            "/hop/store",
+            "/hop/home",
+            "/hop/trap",
+            "/hop/plain",
+        ] {
+            assert!(
+                asked.contains(path),
+                "{path} was never asked for: {asked:?}"
+            );
         }
         for seen in &strangers {
             assert!(!holds_secret(format!("{seen:?}").as_bytes()), "{seen:?}");
@@ -408,8 +539,18 @@ impl World {
         for sign in ["panicked", "ended in a defect"] {
             assert!(!log.contains(sign), "{sign} in {log}");
         }
-        assert!(!holds_secret(log.as_bytes()), "{:?}", log.lines().find(|line| holds_secret(line.as_bytes())));
-        for path in ["/metrics", "/api/v1/sources", "/api/v1/holdings", "/args", "/env"] {
+        assert!(
+            !holds_secret(log.as_bytes()),
+            "{:?}",
+            log.lines().find(|line| holds_secret(line.as_bytes()))
+        );
+        for path in [
+            "/metrics",
+            "/api/v1/sources",
+            "/api/v1/holdings",
+            "/args",
+            "/env",
+        ] {
             let said = admin(agent, path).await.unwrap().1;
             assert!(!holds_secret(said.as_bytes()), "{path}: {said}");
         }
@@ -417,15 +558,29 @@ impl World {
 }
 
 fn holds_secret(bytes: &[u8]) -> bool {
-    [SECRET, SECRET_BASIC].iter().any(|secret| bytes.windows(secret.len()).any(|window| window == secret.as_bytes()))
+    [SECRET, SECRET_BASIC].iter().any(|secret| {
+        bytes
+            .windows(secret.len())
+            .any(|window| window == secret.as_bytes())
+    })
 }
 
 fn digest() -> String {
-    format!("sha256:{}", Sha256::digest(BLOB).iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    format!(
+        "sha256:{}",
+        Sha256::digest(BLOB)
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    )
 }
 
 /// Says `text`, then nothing if it `ends`, and gives the statuses of all answers until the other side closes.
-async fn hear(mut stream: impl AsyncRead + AsyncWrite + Unpin, text: &[u8], ends: bool) -> Vec<u16> {
+async fn hear(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    text: &[u8],
+    ends: bool,
+) -> Vec<u16> {
     let exchange = async {
         // Whoever has heard enough closes before it has heard all.
         let _ = stream.write_all(text).await;
@@ -439,7 +594,9 @@ async fn hear(mut stream: impl AsyncRead + AsyncWrite + Unpin, text: &[u8], ends
         answers(&heard)
     };
     let text = text.escape_ascii();
-    tokio::time::timeout(PATIENCE, exchange).await.unwrap_or_else(|_| panic!("it does not end: {text}"))
+    tokio::time::timeout(PATIENCE, exchange)
+        .await
+        .unwrap_or_else(|_| panic!("it does not end: {text}"))
 }
 
 /// The statuses of answers that follow each other, interim ones left out; 0 for what is none.
@@ -461,20 +618,38 @@ fn answers(mut bytes: &[u8]) -> Vec<u16> {
 /// The first answer's status, and what follows it.
 fn answer(bytes: &[u8]) -> Option<(u16, &[u8])> {
     let end = bytes.windows(4).position(|four| four == b"\r\n\r\n")? + 4;
-    let head = std::str::from_utf8(&bytes[..end]).ok()?.to_ascii_lowercase();
-    let status = head.strip_prefix("http/1.")?.split(' ').nth(1)?.parse().ok()?;
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.trim().parse::<usize>().ok());
+    let head = std::str::from_utf8(&bytes[..end])
+        .ok()?
+        .to_ascii_lowercase();
+    let status = head
+        .strip_prefix("http/1.")?
+        .split(' ')
+        .nth(1)?
+        .parse()
+        .ok()?;
+    let length = head.lines().find_map(|line| {
+        line.strip_prefix("content-length: ")?
+            .trim()
+            .parse::<usize>()
+            .ok()
+    });
     Some((status, bytes[end..].get(length.unwrap_or(0)..)?))
 }
 
 /// The registry that redirects: each of its repositories in a way of its own.
 fn redirect(names: &Names, seen: &Seen) -> Reply {
-    let repository = seen.path.strip_prefix("/v2/r").and_then(|rest| rest.split_once('/')?.0.parse::<usize>().ok());
+    let repository = seen
+        .path
+        .strip_prefix("/v2/r")
+        .and_then(|rest| rest.split_once('/')?.0.parse::<usize>().ok());
     match repository.and_then(|at| targets::REDIRECTS.get(at)) {
         Some(_) if seen.path.ends_with("/stored/blob") => blob(seen),
         Some(Redirect::Followed(header) | Redirect::Refused(header)) => {
             let header = names.fill(header).replace("{n}", &seen.path);
-            Reply::Say(format!("HTTP/1.1 307 Status\r\n{header}\r\ncontent-length: 0\r\n\r\n").into_bytes())
+            Reply::Say(
+                format!("HTTP/1.1 307 Status\r\n{header}\r\ncontent-length: 0\r\n\r\n")
+                    .into_bytes(),
+            )
         }
         None => store(names, seen),
     }
@@ -497,12 +672,17 @@ fn store(names: &Names, seen: &Seen) -> Reply {
 
 fn blob(seen: &Seen) -> Reply {
     let length = BLOB.len().to_string();
-    Reply::Say(match (seen.method.as_str(), seen.range().filter(|range| range.end <= BLOB.len())) {
-        ("HEAD", _) => reply(200, &[("content-length", &length)], b""),
-        (_, Some(range)) => {
-            let part = format!("bytes {}-{}/{length}", range.start, range.end - 1);
-            reply(206, &[("content-range", &part)], &BLOB[range])
-        }
-        (_, None) => reply(200, &[], BLOB),
-    })
+    Reply::Say(
+        match (
+            seen.method.as_str(),
+            seen.range().filter(|range| range.end <= BLOB.len()),
+        ) {
+            ("HEAD", _) => reply(200, &[("content-length", &length)], b""),
+            (_, Some(range)) => {
+                let part = format!("bytes {}-{}/{length}", range.start, range.end - 1);
+                reply(206, &[("content-range", &part)], &BLOB[range])
+            }
+            (_, None) => reply(200, &[], BLOB),
+        },
+    )
 }

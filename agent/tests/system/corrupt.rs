@@ -13,7 +13,12 @@ use crate::wire;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lying_registry_is_never_believed() {
-    let stage = Stage::start(Plan { agents: 3, layers: vec![MIB, 8 * MIB + 5], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![MIB, 8 * MIB + 5],
+        ..Plan::default()
+    })
+    .await;
     let blob = stage.image.layers()[1].clone();
     stage.registry.corrupt(blob.digest());
 
@@ -26,12 +31,24 @@ async fn a_lying_registry_is_never_believed() {
         });
         for (at, ended) in join_all(gets).await {
             let name = stage.agent(at).name();
-            assert!(ended.cut, "{name} gave {} of {} bytes as a whole", ended.bytes.len(), blob.length());
+            assert!(
+                ended.cut,
+                "{name} gave {} of {} bytes as a whole",
+                ended.bytes.len(),
+                blob.length()
+            );
             let withheld = pieces(stage.geometry(&blob)).pop().unwrap();
-            assert!(ended.bytes.len() as u64 <= withheld.start, "{name} gave the last piece away");
+            assert!(
+                ended.bytes.len() as u64 <= withheld.start,
+                "{name} gave the last piece away"
+            );
         }
         for agent in stage.agents() {
-            assert!(!published(agent, &blob.digest()).exists(), "{} published it", agent.name());
+            assert!(
+                !published(agent, &blob.digest()).exists(),
+                "{} published it",
+                agent.name()
+            );
         }
     }
     assert!(stage.sum("darter_poisoned_blobs_total").await >= 3);
@@ -39,19 +56,32 @@ async fn a_lying_registry_is_never_believed() {
     assert!(pulled.is_err(), "{pulled:?}");
 
     stage.registry.heal(&blob.digest());
-    wait::until("a pull succeeds again", async || stage.try_pull(0).await.is_ok()).await;
+    wait::until("a pull succeeds again", async || {
+        stage.try_pull(0).await.is_ok()
+    })
+    .await;
     stage.pull_all().await;
     for agent in stage.agents() {
         let path = published(agent, &blob.digest());
         wait::until("the blob is published", async || path.exists()).await;
-        assert_eq!(std::fs::read(&path).unwrap(), blob.read(0..blob.length()), "{}", agent.name());
+        assert_eq!(
+            std::fs::read(&path).unwrap(),
+            blob.read(0..blob.length()),
+            "{}",
+            agent.name()
+        );
     }
 }
 
 /// A blob of one piece is withheld whole.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_of_a_wrong_blob_of_one_piece_leaves() {
-    let stage = Stage::start(Plan { agents: 2, layers: vec![100_000], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![100_000],
+        ..Plan::default()
+    })
+    .await;
     let blob = &stage.image.layers()[0];
     assert_eq!(stage.geometry(blob).pieces(), 1);
     stage.registry.corrupt(blob.digest());
@@ -61,10 +91,18 @@ async fn nothing_of_a_wrong_blob_of_one_piece_leaves() {
         let status = reply.status;
         let ended = reply.end().await;
         let nothing = status == StatusCode::BAD_GATEWAY || ended.cut && ended.bytes.is_empty();
-        assert!(nothing, "{status}, {} bytes, cut: {}", ended.bytes.len(), ended.cut);
+        assert!(
+            nothing,
+            "{status}, {} bytes, cut: {}",
+            ended.bytes.len(),
+            ended.cut
+        );
     }
     stage.registry.heal(&blob.digest());
-    wait::until("a pull succeeds again", async || stage.try_pull(0).await.is_ok()).await;
+    wait::until("a pull succeeds again", async || {
+        stage.try_pull(0).await.is_ok()
+    })
+    .await;
     stage.pull_all().await;
 }
 
@@ -81,10 +119,16 @@ async fn a_rotten_cache_of_the_home_harms_nobody() {
 
 /// One agent has the blob, and a flipped bit in it: its home, or another one.
 async fn rotten_cache(of_home: bool) {
-    let stage = Stage::start(Plan { agents: 4, layers: vec![2 * MIB, 12 * MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 4,
+        layers: vec![2 * MIB, 12 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let blob = stage.image.layers()[1].clone();
     let home = homes(stage.agent(0), blob.digest()).await[0];
-    let (is_home, others): (Vec<usize>, Vec<usize>) = (0..4).partition(|at| stage.agent(*at).addresses().peer == home);
+    let (is_home, others): (Vec<usize>, Vec<usize>) =
+        (0..4).partition(|at| stage.agent(*at).addresses().peer == home);
     let holder = if of_home { is_home[0] } else { others[0] };
     let others = || (0..4).filter(move |at| *at != holder);
     stage.pull([holder]).await;
@@ -97,7 +141,11 @@ async fn rotten_cache(of_home: bool) {
     stage.pull(others()).await;
     let again = stage.settled().await.blob_bytes() - stage.image.blob_bytes();
     let piece = u64::from(stage.geometry(&blob).piece_size().bytes());
-    assert!((piece..=blob.length() / 4).contains(&again), "{again} bytes were sent again\n{}", stage.logs());
+    assert!(
+        (piece..=blob.length() / 4).contains(&again),
+        "{again} bytes were sent again\n{}",
+        stage.logs()
+    );
     assert_eq!(stage.sum("darter_poisoned_blobs_total").await, 0);
     for at in others() {
         assert!(metric(stage.agent(at), "darter_peer_received_bytes_total").await > 0);
@@ -105,11 +153,24 @@ async fn rotten_cache(of_home: bool) {
 
     // And so does the client of the agent whose disk it is: perhaps not at once, but nothing wrong as a whole.
     let whole = blob.read(0..blob.length());
-    wait::until("the agent with the rotten disk delivers the right bytes", async || {
-        let ended = wire::get(&stage.through(holder), &stage.blob_path(&blob.digest()), &[]).await.end().await;
-        assert!(ended.cut || ended.bytes == whole, "wrong bytes as a complete blob");
-        !ended.cut
-    })
+    wait::until(
+        "the agent with the rotten disk delivers the right bytes",
+        async || {
+            let ended = wire::get(
+                &stage.through(holder),
+                &stage.blob_path(&blob.digest()),
+                &[],
+            )
+            .await
+            .end()
+            .await;
+            assert!(
+                ended.cut || ended.bytes == whole,
+                "wrong bytes as a complete blob"
+            );
+            !ended.cut
+        },
+    )
     .await;
 }
 
@@ -117,7 +178,13 @@ async fn rotten_cache(of_home: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotten_piece_is_replaced_before_anybody_asks() {
     let overrides = json!({"cache": {"scrub": "1s"}});
-    let stage = Stage::start(Plan { agents: 3, layers: vec![12 * MIB], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![12 * MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     let blob = stage.image.layers()[0].clone();
     stage.pull_all().await;
     let path = published(stage.agent(1), &blob.digest());
@@ -127,14 +194,24 @@ async fn a_rotten_piece_is_replaced_before_anybody_asks() {
     flip(&path, blob.length() / 2);
     let is_right = async || std::fs::read(&path).is_ok_and(|bytes| bytes == whole);
     wait::until("the piece is found and replaced", is_right).await;
-    assert_eq!(stage.settled().await.blob_bytes(), sent, "peers have it\n{}", stage.logs());
+    assert_eq!(
+        stage.settled().await.blob_bytes(),
+        sent,
+        "peers have it\n{}",
+        stage.logs()
+    );
 }
 
 /// Row 70: somebody empties the cache of the only holder while another node pulls from it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pull_outlives_the_files_that_it_comes_from() {
     let overrides = json!({"limits": {"upload": "3M"}});
-    let stage = Stage::start(Plan { layers: vec![12 * MIB], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        layers: vec![12 * MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     let layer = stage.image.layers()[0].digest();
     stage.pull([0]).await;
     let path = published(stage.agent(0), &layer);
@@ -153,7 +230,11 @@ async fn a_pull_outlives_the_files_that_it_comes_from() {
 /// Flips one bit of a file.
 fn flip(path: &Path, at: u64) {
     use std::os::unix::fs::FileExt as _;
-    let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
+    let file = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[byte[0] ^ 1], at).unwrap();

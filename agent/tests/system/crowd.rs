@@ -32,7 +32,11 @@ pub(crate) async fn sent_at_last(stage: &Stage, before: u64) -> u64 {
     let (mut last, mut same) = (before, 0);
     wait::until("no more is sent", async || {
         let sent = metric(stage.agent(0), "darter_client_sent_bytes_total").await;
-        same = if sent == last && sent > before { same + 1 } else { 0 };
+        same = if sent == last && sent > before {
+            same + 1
+        } else {
+            0
+        };
         last = sent;
         same > 20
     })
@@ -43,20 +47,37 @@ pub(crate) async fn sent_at_last(stage: &Stage, before: u64) -> u64 {
 /// A stage whose agents, and this process, may have as many files open as the machine lets them.
 async fn stage(plan: Plan) -> Stage {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    )
+    .unwrap();
     Stage::start(plan).await
 }
 
 /// Answers to so many clients, none of which has read its own yet.
 async fn begun(stage: &Stage, blob: &Blob, clients: usize) -> Vec<Reply> {
     let (way, path) = (stage.through(0), stage.blob_path(&blob.digest()));
-    stream::iter(0..clients).map(|_| wire::get(&way, &path, &[])).buffered(HANDSHAKES).collect().await
+    stream::iter(0..clients)
+        .map(|_| wire::get(&way, &path, &[]))
+        .buffered(HANDSHAKES)
+        .collect()
+        .await
 }
 
 /// Row 60, and the budget of memory for as many clients as it is meant for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_are_one_pull() {
-    let stage = stage(Plan { agents: 1, layers: vec![MIB / 2], registry: at_rate(MIB), ..Plan::default() }).await;
+    let stage = stage(Plan {
+        agents: 1,
+        layers: vec![MIB / 2],
+        registry: at_rate(MIB),
+        ..Plan::default()
+    })
+    .await;
     let layer = stage.image.layers()[0].clone();
     // All of them hold an answer whose end they have not seen.
     let begun = begun(&stage, &layer, CROWD).await;
@@ -65,8 +86,14 @@ async fn a_thousand_clients_are_one_pull() {
         assert!(bytes == whole);
     }
     let sent = stage.settled().await.blobs[&layer.digest()].clone();
-    assert_eq!((sent.body_bytes, sent.repeated_bytes()), (layer.length(), 0));
-    assert_eq!(metric(stage.agent(0), "darter_client_sent_bytes_total").await, CROWD as u64 * layer.length());
+    assert_eq!(
+        (sent.body_bytes, sent.repeated_bytes()),
+        (layer.length(), 0)
+    );
+    assert_eq!(
+        metric(stage.agent(0), "darter_client_sent_bytes_total").await,
+        CROWD as u64 * layer.length()
+    );
     let peak = memory_peak(stage.agent(0));
     println!("{CROWD} clients: {} MiB at the most", peak / MIB);
     assert!(peak <= MEMORY_BYTES_MAX, "{} MiB", peak / MIB);
@@ -74,14 +101,22 @@ async fn a_thousand_clients_are_one_pull() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_read_nothing_cost_little_memory() {
-    let stage = stage(Plan { agents: 1, layers: vec![32 * MIB], ..Plan::default() }).await;
+    let stage = stage(Plan {
+        agents: 1,
+        layers: vec![32 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let layer = stage.image.layers()[0].clone();
     stage.get(0, &layer).await;
     let before = memory_peak(stage.agent(0));
     let held = begun(&stage, &layer, SLOW).await;
     sent_at_last(&stage, layer.length()).await;
     let grown = memory_peak(stage.agent(0)) - before;
-    println!("{SLOW} clients that read nothing: {} KiB each", (grown >> 10) / SLOW as u64);
+    println!(
+        "{SLOW} clients that read nothing: {} KiB each",
+        (grown >> 10) / SLOW as u64
+    );
     assert!(grown <= SLOW as u64 * SLOW_BYTES_MAX, "{} MiB", grown / MIB);
     // Others are served meanwhile.
     stage.get(0, &layer).await;
@@ -91,7 +126,12 @@ async fn clients_that_read_nothing_cost_little_memory() {
 /// Silent clients hold their places for as long as the first headers may take, and everybody else waits; after that, all is well.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_comes_when_all_places_are_taken_waits_for_one() {
-    let stage = stage(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let stage = stage(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let proxy = stage.agent(0).addresses().proxy;
     let mut silent = Vec::new();
     for _ in 0..CONNECTIONS_MAX {

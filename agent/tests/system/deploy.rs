@@ -37,7 +37,11 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
+        if path.is_dir() {
+            found.extend(files(&path))
+        } else {
+            found.push(path)
+        }
     }
     found
 }
@@ -45,42 +49,71 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 /// The documents of a YAML file.
 pub(crate) fn documents(path: &Path) -> Vec<Value> {
     let text = text(path);
-    let parse = |text: &str| serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let parse = |text: &str| {
+        serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+    };
     text.split("\n---\n").map(parse).collect()
 }
 
 pub(crate) fn kustomizations() -> Vec<(PathBuf, Value)> {
     let all = files(&deploy().join("kustomize"));
-    let all = all.into_iter().filter(|path| path.file_name().is_some_and(|name| name == "kustomization.yaml"));
-    all.map(|path| (path.parent().unwrap().to_owned(), documents(&path).remove(0))).collect()
+    let all = all.into_iter().filter(|path| {
+        path.file_name()
+            .is_some_and(|name| name == "kustomization.yaml")
+    });
+    all.map(|path| {
+        (
+            path.parent().unwrap().to_owned(),
+            documents(&path).remove(0),
+        )
+    })
+    .collect()
 }
 
 /// Every object of a kind.
 fn objects(kind: &str) -> Vec<Value> {
     let patches: BTreeSet<PathBuf> = patches().into_iter().collect();
     let all = files(&deploy().join("kustomize"));
-    let manifests = all.iter().filter(|path| path.extension().is_some_and(|extension| extension == "yaml"));
+    let manifests = all.iter().filter(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "yaml")
+    });
     let whole = manifests.filter(|path| !patches.contains(*path));
-    whole.flat_map(|path| documents(path)).filter(|object| object["kind"] == kind).collect()
+    whole
+        .flat_map(|path| documents(path))
+        .filter(|object| object["kind"] == kind)
+        .collect()
 }
 
 /// The files that change an object of a base and are none themselves.
 fn patches() -> Vec<PathBuf> {
     let named = |(folder, kustomization): (PathBuf, Value)| -> Vec<PathBuf> {
-        strings(&kustomization, "patchesStrategicMerge").into_iter().map(|file| folder.join(file)).collect()
+        strings(&kustomization, "patchesStrategicMerge")
+            .into_iter()
+            .map(|file| folder.join(file))
+            .collect()
     };
     kustomizations().into_iter().flat_map(named).collect()
 }
 
 pub(crate) fn strings<'a>(value: &'a Value, key: &str) -> Vec<&'a str> {
-    value[key].as_array().into_iter().flatten().map(|item| item.as_str().unwrap()).collect()
+    value[key]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|item| item.as_str().unwrap())
+        .collect()
 }
 
 /// The agents' configurations in ConfigMaps.
 fn configurations() -> Vec<PathBuf> {
     let mut found = Vec::new();
     for (folder, kustomization) in kustomizations() {
-        for generator in kustomization["configMapGenerator"].as_array().into_iter().flatten() {
+        for generator in kustomization["configMapGenerator"]
+            .as_array()
+            .into_iter()
+            .flatten()
+        {
             assert_eq!(generator["name"], "darter");
             assert_eq!(strings(generator, "files"), ["agent.yaml"]);
             found.push(folder.join("agent.yaml"));
@@ -95,8 +128,12 @@ const NEXT: &str = "darter-next";
 
 /// The DaemonSet and the StatefulSet, with the pods of agents.
 fn workloads() -> Vec<Value> {
-    let all = objects("DaemonSet").into_iter().chain(objects("StatefulSet"));
-    let found: Vec<Value> = all.filter(|object| object["metadata"]["name"] != NEXT).collect();
+    let all = objects("DaemonSet")
+        .into_iter()
+        .chain(objects("StatefulSet"));
+    let found: Vec<Value> = all
+        .filter(|object| object["metadata"]["name"] != NEXT)
+        .collect();
     assert_eq!(found.len(), 2);
     found
 }
@@ -119,7 +156,10 @@ fn what_a_kustomization_names_is_there() {
             let base = folder.join(base).join("kustomization.yaml");
             assert!(base.exists(), "{}", base.display());
         }
-        let generators = kustomization["configMapGenerator"].as_array().into_iter().flatten();
+        let generators = kustomization["configMapGenerator"]
+            .as_array()
+            .into_iter()
+            .flatten();
         let generated = generators.flat_map(|generator| strings(generator, "files"));
         let mut named: BTreeSet<_> = strings(&kustomization, "resources").into_iter().collect();
         named.extend(strings(&kustomization, "patchesStrategicMerge"));
@@ -127,17 +167,29 @@ fn what_a_kustomization_names_is_there() {
             assert!(folder.join(file).is_file(), "{}: {file}", folder.display());
         }
         // The other way round: a manifest that nothing names is applied by nobody.
-        for path in fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()) {
+        for path in fs::read_dir(&folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+        {
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
-            if name.ends_with(".yaml") && !["kustomization.yaml", "agent.yaml"].contains(&name.as_str()) {
-                assert!(named.contains(name.as_str()), "{} is not named", path.display());
+            if name.ends_with(".yaml")
+                && !["kustomization.yaml", "agent.yaml"].contains(&name.as_str())
+            {
+                assert!(
+                    named.contains(name.as_str()),
+                    "{} is not named",
+                    path.display()
+                );
             }
         }
         // All that are applied take the same image, at one place each.
         for image in kustomization["images"].as_array().into_iter().flatten() {
             assert_eq!(image["name"], "darter");
         }
-        assert_eq!(kustomization["namespace"], "kube-system", "the configurations name it as well");
+        assert_eq!(
+            kustomization["namespace"], "kube-system",
+            "the configurations name it as well"
+        );
     }
 }
 
@@ -145,7 +197,11 @@ fn what_a_kustomization_names_is_there() {
 fn no_secret_is_committed() {
     assert!(objects("Secret").is_empty());
     let folder = deploy().join("kustomize/components/secret");
-    assert!(text(&folder.join(".gitignore")).lines().any(|line| line == "secret"));
+    assert!(
+        text(&folder.join(".gitignore"))
+            .lines()
+            .any(|line| line == "secret")
+    );
 }
 
 /// With what the manifests put into the environment, addresses apart, which are this machine's.
@@ -153,10 +209,17 @@ fn no_secret_is_committed() {
 fn the_agent_takes_the_configurations() {
     let directory = tempfile::tempdir().unwrap();
     let secret = directory.path().join("secret");
-    write(&secret, "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n", 0o600);
+    write(
+        &secret,
+        "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n",
+        0o600,
+    );
     for workload in workloads() {
         let container = &workload["spec"]["template"]["spec"]["containers"][0];
-        let mut variables = BTreeMap::from([("DARTER_SECRET_FILE".to_owned(), secret.display().to_string())]);
+        let mut variables = BTreeMap::from([(
+            "DARTER_SECRET_FILE".to_owned(),
+            secret.display().to_string(),
+        )]);
         for variable in container["env"].as_array().unwrap() {
             let name = variable["name"].as_str().unwrap().to_owned();
             let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
@@ -168,9 +231,17 @@ fn the_agent_takes_the_configurations() {
             variables.extend(value.map(|value| (name, value)));
         }
         for file in configurations() {
-            let checked = darter(&["config", "check"]).arg(&file).envs(&variables).output().unwrap();
+            let checked = darter(&["config", "check"])
+                .arg(&file)
+                .envs(&variables)
+                .output()
+                .unwrap();
             let told = String::from_utf8_lossy(&checked.stderr);
-            assert!(checked.status.success() && told.is_empty(), "{}: {told}", file.display());
+            assert!(
+                checked.status.success() && told.is_empty(),
+                "{}: {told}",
+                file.display()
+            );
         }
     }
 }
@@ -180,18 +251,32 @@ fn pods_are_as_locked_as_the_agent_allows() {
     for workload in workloads() {
         let pod = &workload["spec"]["template"]["spec"];
         assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
-        assert_eq!(pod["securityContext"]["seccompProfile"]["type"], "RuntimeDefault");
+        assert_eq!(
+            pod["securityContext"]["seccompProfile"]["type"],
+            "RuntimeDefault"
+        );
         assert!(pod["terminationGracePeriodSeconds"].as_u64().unwrap() > STOP_SECONDS);
         let containers = pod["containers"].as_array().unwrap();
-        for container in containers.iter().chain(pod["initContainers"].as_array().into_iter().flatten()) {
+        for container in containers
+            .iter()
+            .chain(pod["initContainers"].as_array().into_iter().flatten())
+        {
             let context = &container["securityContext"];
             assert_eq!(context["readOnlyRootFilesystem"], true);
             assert_eq!(context["allowPrivilegeEscalation"], false);
             assert_eq!(strings(&context["capabilities"], "drop"), ["ALL"]);
-            assert_eq!(container["image"], "darter", "kustomize puts the real one there");
-            assert_eq!(container["imagePullPolicy"], "IfNotPresent", "docker may have no way to a registry then");
+            assert_eq!(
+                container["image"], "darter",
+                "kustomize puts the real one there"
+            );
+            assert_eq!(
+                container["imagePullPolicy"], "IfNotPresent",
+                "docker may have no way to a registry then"
+            );
         }
-        let [agent] = &containers[..] else { panic!("one container") };
+        let [agent] = &containers[..] else {
+            panic!("one container")
+        };
         assert!(agent["securityContext"]["capabilities"]["add"].is_null());
         assert_ne!(agent["securityContext"]["runAsNonRoot"], false);
         let limit = agent["resources"]["limits"]["memory"].as_str().unwrap();
@@ -209,8 +294,12 @@ fn an_agent_that_hangs_is_soon_replaced() {
     for workload in workloads() {
         let probe = &workload["spec"]["template"]["spec"]["containers"][0]["livenessProbe"];
         let seconds = |name: &str| probe[name].as_u64().unwrap();
-        let noticed = seconds("failureThreshold") * seconds("periodSeconds").max(seconds("timeoutSeconds"));
-        assert!(noticed + seconds("terminationGracePeriodSeconds") <= HUNG_SECONDS, "{probe}");
+        let noticed =
+            seconds("failureThreshold") * seconds("periodSeconds").max(seconds("timeoutSeconds"));
+        assert!(
+            noticed + seconds("terminationGracePeriodSeconds") <= HUNG_SECONDS,
+            "{probe}"
+        );
     }
 }
 
@@ -219,13 +308,27 @@ const KUBELET_FREE: u8 = 20;
 
 #[test]
 fn the_cache_leaves_more_free_than_a_kubelet_wants() {
-    let configured = configurations().into_iter().map(|file| documents(&file).remove(0)["cache"]["min_free"].clone());
+    let configured = configurations()
+        .into_iter()
+        .map(|file| documents(&file).remove(0)["cache"]["min_free"].clone());
     let overridden = workloads().into_iter().flat_map(|workload| {
-        let variables = workload["spec"]["template"]["spec"]["containers"][0]["env"].as_array().unwrap().clone();
-        variables.into_iter().filter(|it| it["name"] == "DARTER_CACHE_MIN_FREE").map(|it| it["value"].clone())
+        let variables = workload["spec"]["template"]["spec"]["containers"][0]["env"]
+            .as_array()
+            .unwrap()
+            .clone();
+        variables
+            .into_iter()
+            .filter(|it| it["name"] == "DARTER_CACHE_MIN_FREE")
+            .map(|it| it["value"].clone())
     });
     for free in configured.chain(overridden) {
-        let percent: u8 = free.as_str().unwrap().strip_suffix('%').unwrap().parse().unwrap();
+        let percent: u8 = free
+            .as_str()
+            .unwrap()
+            .strip_suffix('%')
+            .unwrap()
+            .parse()
+            .unwrap();
         assert!(percent > KUBELET_FREE, "{free}");
     }
     assert!(matches!(defaults().cache.min_free, Space::Percent(percent) if percent > KUBELET_FREE));
@@ -239,14 +342,28 @@ fn the_cache_is_given_to_the_agents_user() {
     let [command, chown, owner, directory] = strings(&pod["initContainers"][0], "args")[..] else {
         panic!("UID:GID DIR")
     };
-    assert_eq!(owner, format!("{}:{}", pod["securityContext"]["runAsUser"], pod["securityContext"]["runAsGroup"]));
-    assert_eq!(directory, pod["initContainers"][0]["volumeMounts"][0]["mountPath"]);
+    assert_eq!(
+        owner,
+        format!(
+            "{}:{}",
+            pod["securityContext"]["runAsUser"], pod["securityContext"]["runAsGroup"]
+        )
+    );
+    assert_eq!(
+        directory,
+        pod["initContainers"][0]["volumeMounts"][0]["mountPath"]
+    );
     let top = tempfile::tempdir().unwrap();
     let (cache, elsewhere) = (top.path().join("cache"), top.path().join("elsewhere"));
     fs::create_dir(&cache).unwrap();
     fs::write(&elsewhere, "").unwrap();
     let settings = wiring::store(
-        &Config::parse("", &format!("cache: {{dir: {}, min_free: 0}}", cache.display()), std::iter::empty()).unwrap(),
+        &Config::parse(
+            "",
+            &format!("cache: {{dir: {}, min_free: 0}}", cache.display()),
+            std::iter::empty(),
+        )
+        .unwrap(),
     );
     drop(Store::open(settings.clone(), Arc::default()).unwrap());
     fs::set_permissions(&cache, fs::Permissions::from_mode(0o755)).unwrap();
@@ -254,15 +371,38 @@ fn the_cache_is_given_to_the_agents_user() {
     let us = fs::metadata(&cache).unwrap();
     if us.uid() == 0 {
         std::os::unix::fs::symlink(&elsewhere, cache.join("link")).unwrap();
-        assert!(Command::new("chown").args(["-R", "1:1"]).args([&elsewhere, &cache]).status().unwrap().success());
+        assert!(
+            Command::new("chown")
+                .args(["-R", "1:1"])
+                .args([&elsewhere, &cache])
+                .status()
+                .unwrap()
+                .success()
+        );
         assert!(Store::open(settings.clone(), Arc::default()).is_err());
     }
     let owner = format!("{}:{}", us.uid(), us.gid());
-    let given = darter(&[command, chown, &owner]).arg(&cache).output().unwrap();
-    assert!(given.status.success() && given.stderr.is_empty(), "{}", String::from_utf8_lossy(&given.stderr));
+    let given = darter(&[command, chown, &owner])
+        .arg(&cache)
+        .output()
+        .unwrap();
+    assert!(
+        given.status.success() && given.stderr.is_empty(),
+        "{}",
+        String::from_utf8_lossy(&given.stderr)
+    );
     assert_eq!(fs::metadata(&cache).unwrap().mode() & 0o777, 0o700);
-    assert!(us.uid() != 0 || fs::metadata(&elsewhere).unwrap().uid() == 1, "what a link leads to was given away");
-    assert_eq!(Store::open(settings, Arc::default()).unwrap().health().fault, None);
+    assert!(
+        us.uid() != 0 || fs::metadata(&elsewhere).unwrap().uid() == 1,
+        "what a link leads to was given away"
+    );
+    assert_eq!(
+        Store::open(settings, Arc::default())
+            .unwrap()
+            .health()
+            .fault,
+        None
+    );
 }
 
 /// Whatever a node has, its agent starts: the init container tells what is left to do, and takes back what it has written.
@@ -270,29 +410,51 @@ fn the_cache_is_given_to_the_agents_user() {
 fn a_pod_tells_containerd_of_what_it_can_and_never_fails() {
     let top = tempfile::tempdir().unwrap();
     let (node, config) = (top.path().join("node"), top.path().join("agent.yaml"));
-    let hosts = |registry: &str| node.join("etc/containerd/certs.d").join(registry).join("hosts.toml");
+    let hosts = |registry: &str| {
+        node.join("etc/containerd/certs.d")
+            .join(registry)
+            .join("hosts.toml")
+    };
     let theirs = "server = \"https://b.example\"\n[host.\"https://mirror.example\"]\n";
     fs::create_dir_all(hosts("b.example").parent().unwrap()).unwrap();
     fs::write(hosts("b.example"), theirs).unwrap();
     let run = |args: &[&str]| {
-        let done = darter(&["pod", "containerd", "--root"]).arg(&node).args(args).output().unwrap();
+        let done = darter(&["pod", "containerd", "--root"])
+            .arg(&node)
+            .args(args)
+            .output()
+            .unwrap();
         let told = String::from_utf8(done.stderr).unwrap();
         assert!(done.status.success(), "{told}");
         told
     };
     let tell = |registries: &str| {
         fs::write(&config, format!("registries: {registries}\n")).unwrap();
-        run(&["--containerd", "system", "--config", config.to_str().unwrap()])
+        run(&[
+            "--containerd",
+            "system",
+            "--config",
+            config.to_str().unwrap(),
+        ])
     };
     // One that has a mirror already keeps nobody else from the agent.
     let told = tell("{a.example: {}, b.example: {}}");
-    assert!(told.contains("images of b.example come past") && told.contains("https://mirror.example"), "{told}");
+    assert!(
+        told.contains("images of b.example come past") && told.contains("https://mirror.example"),
+        "{told}"
+    );
     assert!(text(&hosts("a.example")).contains("http://127.0.0.1:65001"));
     assert_eq!(text(&hosts("b.example")), theirs);
     tell("{c.example: {}}");
-    assert!(!hosts("a.example").exists() && hosts("c.example").exists(), "a registry that is named no more");
+    assert!(
+        !hosts("a.example").exists() && hosts("c.example").exists(),
+        "a registry that is named no more"
+    );
     let told = tell("[");
-    assert!(told.contains("images of all registries come past"), "{told}");
+    assert!(
+        told.contains("images of all registries come past"),
+        "{told}"
+    );
     tell("{c.example: {}}");
     run(&["--undo"]);
     assert!(!hosts("c.example").exists() && !node.join("etc/darter").exists());
@@ -309,19 +471,34 @@ fn on_selinux_the_whole_pod_may_write_to_the_node() {
 
 #[test]
 fn what_is_laid_over_the_agents_fits_them() {
-    let [base, _] = &workloads()[..] else { panic!("the DaemonSet and the StatefulSet") };
+    let [base, _] = &workloads()[..] else {
+        panic!("the DaemonSet and the StatefulSet")
+    };
     for path in patches() {
         let patch = documents(&path).remove(0);
-        assert_eq!((&patch["kind"], &patch["metadata"]["name"]), (&base["kind"], &base["metadata"]["name"]));
-        let (pod, agent) = (&patch["spec"]["template"]["spec"], &base["spec"]["template"]["spec"]["containers"][0]);
+        assert_eq!(
+            (&patch["kind"], &patch["metadata"]["name"]),
+            (&base["kind"], &base["metadata"]["name"])
+        );
+        let (pod, agent) = (
+            &patch["spec"]["template"]["spec"],
+            &base["spec"]["template"]["spec"]["containers"][0],
+        );
         for container in pod["containers"].as_array().into_iter().flatten() {
             assert_eq!(container["name"], agent["name"], "{}", path.display());
         }
     }
     // With a CA as it is made for the Secret, the agent takes what the patch sets.
     let directory = tempfile::tempdir().unwrap();
-    let made = darter(&["gen-ca", "--hosts", "registry.example.org", "--out"]).arg(directory.path()).output().unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let made = darter(&["gen-ca", "--hosts", "registry.example.org", "--out"])
+        .arg(directory.path())
+        .output()
+        .unwrap();
+    assert!(
+        made.status.success(),
+        "{}",
+        String::from_utf8_lossy(&made.stderr)
+    );
     let patch = documents(&deploy().join("kustomize/overlays/hijack/daemonset.yaml")).remove(0);
     let agent = &patch["spec"]["template"]["spec"]["containers"][0];
     let mount = agent["volumeMounts"][0]["mountPath"].as_str().unwrap();
@@ -330,22 +507,46 @@ fn what_is_laid_over_the_agents_fits_them() {
     let mut check = darter(&["config", "check"]);
     check.envs(host::outward(true, false).map(|ip| ("DARTER_NODE_ADVERTISE", ip.to_string())));
     for variable in agent["env"].as_array().unwrap() {
-        let file = variable["value"].as_str().unwrap().strip_prefix(mount).unwrap().trim_start_matches('/');
-        check.env(variable["name"].as_str().unwrap(), directory.path().join(file));
+        let file = variable["value"]
+            .as_str()
+            .unwrap()
+            .strip_prefix(mount)
+            .unwrap()
+            .trim_start_matches('/');
+        check.env(
+            variable["name"].as_str().unwrap(),
+            directory.path().join(file),
+        );
     }
     let checked = check.arg(&config).output().unwrap();
-    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
+    assert!(
+        checked.status.success(),
+        "{}",
+        String::from_utf8_lossy(&checked.stderr)
+    );
 }
 
 #[test]
 fn what_holds_the_next_image_is_no_member() {
-    let next = objects("DaemonSet").into_iter().find(|object| object["metadata"]["name"] == NEXT).unwrap();
+    let next = objects("DaemonSet")
+        .into_iter()
+        .find(|object| object["metadata"]["name"] == NEXT)
+        .unwrap();
     let labels = &next["spec"]["template"]["metadata"]["labels"];
     let selected = &objects("Service").remove(0)["spec"]["selector"];
-    assert_ne!(labels["app.kubernetes.io/name"], selected["app.kubernetes.io/name"]);
+    assert_ne!(
+        labels["app.kubernetes.io/name"],
+        selected["app.kubernetes.io/name"]
+    );
     let pod = &next["spec"]["template"]["spec"];
-    assert_eq!(pod["containers"][0]["image"], "darter", "kustomize puts the real one there");
-    assert!(pod["affinity"].is_null(), "nodes that are to change from systemd's agent need it first");
+    assert_eq!(
+        pod["containers"][0]["image"], "darter",
+        "kustomize puts the real one there"
+    );
+    assert!(
+        pod["affinity"].is_null(),
+        "nodes that are to change from systemd's agent need it first"
+    );
 }
 
 #[test]
@@ -359,54 +560,115 @@ fn paths_and_ports_are_the_agents() {
             .as_array()
             .unwrap()
             .iter()
-            .map(|mount| (mount["name"].as_str().unwrap(), mount["mountPath"].as_str().unwrap()))
+            .map(|mount| {
+                (
+                    mount["name"].as_str().unwrap(),
+                    mount["mountPath"].as_str().unwrap(),
+                )
+            })
             .collect();
         let config = format!("{}/agent.yaml", mounts["config"]);
-        assert_eq!(strings(agent, "args"), ["agent", "--config", config.as_str()]);
+        assert_eq!(
+            strings(agent, "args"),
+            ["agent", "--config", config.as_str()]
+        );
         for file in configurations() {
             let config = documents(&file).remove(0);
-            let overridden = agent["env"].as_array().unwrap().iter().find(|it| it["name"] == "DARTER_CACHE_DIR");
-            let cache = overridden.map_or(&config["cache"]["dir"], |it| &it["value"]).as_str().unwrap();
+            let overridden = agent["env"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|it| it["name"] == "DARTER_CACHE_DIR");
+            let cache = overridden
+                .map_or(&config["cache"]["dir"], |it| &it["value"])
+                .as_str()
+                .unwrap();
             // A volume that fsGroup opens to a group is none that the agent takes; a folder in it is.
-            let expected = if pod["hostNetwork"] == true { "" } else { "/cache" };
+            let expected = if pod["hostNetwork"] == true {
+                ""
+            } else {
+                "/cache"
+            };
             assert_eq!(cache, format!("{}{expected}", mounts["cache"]));
-            assert_eq!(config["secret_file"], format!("{}/secret", mounts["secret"]));
+            assert_eq!(
+                config["secret_file"],
+                format!("{}/secret", mounts["secret"])
+            );
             let authority = format!("{}/registry-ca.crt", mounts["config"]);
-            assert!(text(&file).contains(&authority), "where a registry's own CA would be");
-            assert!(config["admin"].is_null() && config["peer"].is_null(), "the defaults are what is declared");
+            assert!(
+                text(&file).contains(&authority),
+                "where a registry's own CA would be"
+            );
+            assert!(
+                config["admin"].is_null() && config["peer"].is_null(),
+                "the defaults are what is declared"
+            );
         }
         let mut ports = BTreeMap::new();
         for port in agent["ports"].as_array().unwrap() {
-            ports.insert(port["name"].as_str().unwrap(), port["containerPort"].as_u64().unwrap());
+            ports.insert(
+                port["name"].as_str().unwrap(),
+                port["containerPort"].as_u64().unwrap(),
+            );
             assert!(port["hostPort"].is_null() || port["hostPort"] == port["containerPort"]);
         }
         assert_eq!(ports["peer"], u64::from(defaults.peer.listen.port()));
         assert_eq!(ports["gossip"], u64::from(defaults.gossip.listen.port()));
-        for (probe, path) in [("startupProbe", "/livez"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz")] {
+        for (probe, path) in [
+            ("startupProbe", "/livez"),
+            ("livenessProbe", "/livez"),
+            ("readinessProbe", "/readyz"),
+        ] {
             let probe = &agent[probe]["httpGet"];
             assert_eq!(probe["path"], path);
             if pod["hostNetwork"] == true {
-                assert_eq!(probe["host"], admin.ip().to_string(), "the kubelet asks where the agent listens");
+                assert_eq!(
+                    probe["host"],
+                    admin.ip().to_string(),
+                    "the kubelet asks where the agent listens"
+                );
                 assert_eq!(probe["port"], admin.port());
             } else {
-                assert!(probe["host"].is_null(), "loopback would be the node's and not the pod's");
-                assert_eq!(ports[probe["port"].as_str().unwrap()], u64::from(admin.port()));
+                assert!(
+                    probe["host"].is_null(),
+                    "loopback would be the node's and not the pod's"
+                );
+                assert_eq!(
+                    ports[probe["port"].as_str().unwrap()],
+                    u64::from(admin.port())
+                );
             }
         }
     }
     let service = objects("Service").remove(0);
     assert_eq!(service["spec"]["clusterIP"], "None");
     assert_eq!(service["spec"]["publishNotReadyAddresses"], true);
-    assert_eq!(service["spec"]["ports"][0]["port"], defaults.gossip.listen.port());
+    assert_eq!(
+        service["spec"]["ports"][0]["port"],
+        defaults.gossip.listen.port()
+    );
     let policy = objects("NetworkPolicy").remove(0);
     let allowed: BTreeSet<(String, u64)> = policy["spec"]["ingress"][0]["ports"]
         .as_array()
         .unwrap()
         .iter()
-        .map(|port| (port["protocol"].as_str().unwrap().to_owned(), port["port"].as_u64().unwrap()))
+        .map(|port| {
+            (
+                port["protocol"].as_str().unwrap().to_owned(),
+                port["port"].as_u64().unwrap(),
+            )
+        })
         .collect();
-    let (peer, gossip) = (u64::from(defaults.peer.listen.port()), u64::from(defaults.gossip.listen.port()));
-    assert_eq!(allowed, [("TCP", peer), ("UDP", peer), ("UDP", gossip)].map(|(p, n)| (p.to_owned(), n)).into());
+    let (peer, gossip) = (
+        u64::from(defaults.peer.listen.port()),
+        u64::from(defaults.gossip.listen.port()),
+    );
+    assert_eq!(
+        allowed,
+        [("TCP", peer), ("UDP", peer), ("UDP", gossip)]
+            .map(|(p, n)| (p.to_owned(), n))
+            .into()
+    );
 }
 
 #[test]
@@ -414,12 +676,25 @@ fn rights_are_to_look_only() {
     let mut rules = Vec::new();
     for role in objects("Role").iter().chain(&objects("ClusterRole")) {
         for rule in role["rules"].as_array().unwrap() {
-            let (kind, verbs) = (role["kind"].as_str().unwrap(), strings(rule, "verbs").join(","));
-            rules.push(format!("{kind}: {verbs} {}", strings(rule, "resources").join(",")));
+            let (kind, verbs) = (
+                role["kind"].as_str().unwrap(),
+                strings(rule, "verbs").join(","),
+            );
+            rules.push(format!(
+                "{kind}: {verbs} {}",
+                strings(rule, "resources").join(",")
+            ));
         }
     }
     rules.sort();
-    assert_eq!(rules, ["ClusterRole: get nodes", "ClusterRole: list,watch nodes", "Role: list,watch endpointslices"]);
+    assert_eq!(
+        rules,
+        [
+            "ClusterRole: get nodes",
+            "ClusterRole: list,watch nodes",
+            "Role: list,watch endpointslices"
+        ]
+    );
 }
 
 #[test]
@@ -429,7 +704,10 @@ fn systemd_opens_what_the_agent_expects() {
     let proxy = defaults.proxy.listen.to_string();
     let line = |file: &str, line: &str| {
         let text = text(&systemd.join(file));
-        assert!(text.lines().any(|it| it == line), "{file} has no line {line}");
+        assert!(
+            text.lines().any(|it| it == line),
+            "{file} has no line {line}"
+        );
     };
     line("darter-proxy.socket", &format!("ListenStream={proxy}"));
     line("darter-proxy.socket", "Service=darter.service");
@@ -439,9 +717,22 @@ fn systemd_opens_what_the_agent_expects() {
     line("darter.service", "StateDirectory=darter");
     line("darter.service", "LimitCORE=0");
     line("darter.service", "ExecReload=/bin/kill -HUP $MAINPID");
-    line("darter.service", "ExecStartPre=+-/bin/chown --silent darter /etc/darter/ca.key");
-    let limit = &workloads()[0]["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"];
-    line("darter.service", &format!("MemoryMax={}", limit.as_str().unwrap().trim_end_matches('i')));
+    line(
+        "darter.service",
+        "ExecStartPre=+-/bin/chown --silent darter /etc/darter/ca.key",
+    );
+    let limit = &workloads()[0]["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]
+        ["memory"];
+    line(
+        "darter.service",
+        &format!(
+            "MemoryMax={}",
+            limit.as_str().unwrap().trim_end_matches('i')
+        ),
+    );
     assert_eq!(defaults.cache.dir, Path::new("/var/lib/darter"));
-    line("docker.service.d/darter.conf", &format!("Environment=\"HTTPS_PROXY=http://{proxy}\""));
+    line(
+        "docker.service.d/darter.conf",
+        &format!("Environment=\"HTTPS_PROXY=http://{proxy}\""),
+    );
 }

@@ -7,7 +7,9 @@ use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::json;
 
-use crate::stage::{MIB, Plan, Stage, WHOLE, admin, at_rate, holders, homes, log, metric, published};
+use crate::stage::{
+    MIB, Plan, Stage, WHOLE, admin, at_rate, holders, homes, log, metric, published,
+};
 use crate::wait;
 use crate::wire;
 
@@ -17,7 +19,13 @@ async fn others_hear_who_has_a_blob_and_who_has_it_no_longer() {
     // Room for one of the two layers at a time.
     let overrides = json!({"cache": {"max_size": "24MiB"}});
     let layers = vec![14 * MIB, 15 * MIB];
-    let mut stage = Stage::start(Plan { agents: 3, layers, overrides, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 3,
+        layers,
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     // The home of both is a third node, so that what the observer knows it knows from gossip.
     stage.make_home(2).await;
     let layers = stage.image.layers().to_vec();
@@ -34,7 +42,12 @@ async fn others_hear_who_has_a_blob_and_who_has_it_no_longer() {
 /// Row 135: an operator removes a blob from one node, and a web page that he has open does not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn others_hear_what_an_operator_removes() {
-    let stage = Stage::start(Plan { agents: 2, layers: vec![2 * MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![2 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let layer = stage.image.layers()[0].digest();
     let path = format!("/api/v1/tasks/{layer}");
     let admin = stage.admin_port(0);
@@ -43,7 +56,10 @@ async fn others_hear_what_an_operator_removes() {
     hears(&stage, layer, true).await;
     let by_page = wire::send(&admin, Method::DELETE, &path, &[("host", "page.example")]).await;
     assert_eq!(by_page.status, StatusCode::FORBIDDEN);
-    wait::until("nobody uses it any more", async || remove().await == StatusCode::OK).await;
+    wait::until("nobody uses it any more", async || {
+        remove().await == StatusCode::OK
+    })
+    .await;
     hears(&stage, layer, false).await;
     assert!(!published(stage.agent(0), &layer).exists());
     assert_eq!(remove().await, StatusCode::NOT_FOUND);
@@ -53,7 +69,13 @@ async fn others_hear_what_an_operator_removes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn others_hear_what_was_idle_for_too_long() {
     let overrides = json!({"cache": {"idle": "3s"}});
-    let stage = Stage::start(Plan { agents: 2, layers: vec![2 * MIB], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![2 * MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     let layer = stage.image.layers()[0].digest();
     stage.pull([0]).await;
     hears(&stage, layer, true).await;
@@ -65,9 +87,10 @@ async fn others_hear_what_was_idle_for_too_long() {
 async fn hears(stage: &Stage, blob: Digest, holds: bool) {
     let holder = stage.agent(0).addresses().peer;
     let expected = holds.then_some(WHOLE);
-    wait::until(&format!("the other hears that {blob} is held: {holds}"), async || {
-        holders(stage.agent(1), blob).await.get(&holder).copied() == expected
-    })
+    wait::until(
+        &format!("the other hears that {blob} is held: {holds}"),
+        async || holders(stage.agent(1), blob).await.get(&holder).copied() == expected,
+    )
     .await;
 }
 
@@ -75,8 +98,13 @@ async fn hears(stage: &Stage, blob: Digest, holds: bool) {
 async fn everybody_names_the_same_homes(stage: &Stage, blob: Digest) {
     let all = join_all(stage.agents().iter().map(|agent| homes(agent, blob))).await;
     assert!(all.iter().all(|homes| *homes == all[0]), "{all:?}");
-    assert_eq!((all[0].len(), all[0][0]), (3, stage.agent(2).addresses().peer));
-    let refused = admin(stage.agent(0), "/api/v1/homes?digest=sha256:1").await.unwrap();
+    assert_eq!(
+        (all[0].len(), all[0][0]),
+        (3, stage.agent(2).addresses().peer)
+    );
+    let refused = admin(stage.agent(0), "/api/v1/homes?digest=sha256:1")
+        .await
+        .unwrap();
     assert_eq!(refused.0, StatusCode::BAD_REQUEST);
 }
 
@@ -87,7 +115,13 @@ async fn a_holder_that_nobody_announced_is_found_when_the_others_are_gone() {
     // Half a layer takes the registry four seconds: a busy machine has asked everybody by then.
     let registry = at_rate(MIB / 2);
     let layers = (0..8).map(|at| 4 * MIB + at).collect();
-    let mut stage = Stage::start(Plan { agents: ADVERTISERS + 2, layers, registry, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: ADVERTISERS + 2,
+        layers,
+        registry,
+        ..Plan::default()
+    })
+    .await;
     let (announced, silent, newcomer) = (0..ADVERTISERS, ADVERTISERS, ADVERTISERS + 1);
     stage.pull(announced.clone()).await;
     stage.settled().await;
@@ -97,7 +131,10 @@ async fn a_holder_that_nobody_announced_is_found_when_the_others_are_gone() {
         stage.agent_mut(at).kill().await;
     }
     for at in [silent, newcomer] {
-        wait::until("the dead are known", async || metric(stage.agent(at), "darter_members").await == 2).await;
+        wait::until("the dead are known", async || {
+            metric(stage.agent(at), "darter_members").await == 2
+        })
+        .await;
     }
     let before = stage.registry.stats();
     // Each of the two is the home of some of the layers.
@@ -106,7 +143,12 @@ async fn a_holder_that_nobody_announced_is_found_when_the_others_are_gone() {
     for layer in stage.image.layers() {
         let sent = |stats: &Stats| stats.blobs[&layer.digest()].body_bytes;
         let sent = sent(&after) - sent(&before);
-        assert!(sent <= layer.length() / 2, "{sent} bytes of {}\n{}", layer.length(), log(stage.agent(newcomer)));
+        assert!(
+            sent <= layer.length() / 2,
+            "{sent} bytes of {}\n{}",
+            layer.length(),
+            log(stage.agent(newcomer))
+        );
     }
     assert!(log(stage.agent(silent)).contains(" % from "));
 }

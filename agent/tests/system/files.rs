@@ -24,14 +24,27 @@ async fn stage(agents: usize) -> Stage {
         "registries": {"{host}": {"insecure_http": true}},
         "rules": [{"regex": "/files/", "filter": "Expires&Signature"}, {"regex": "blobs/sha256"}],
     });
-    Stage::start(Plan { agents, layers: vec![64 * KIB], tls: false, overrides, ..Plan::default() }).await
+    Stage::start(Plan {
+        agents,
+        layers: vec![64 * KIB],
+        tls: false,
+        overrides,
+        ..Plan::default()
+    })
+    .await
 }
 
 fn content(seed: u64) -> Bytes {
     Bytes::copy_from_slice(&Blob::layer(seed, FILE_BYTES).read(0..FILE_BYTES))
 }
 
-async fn get(stage: &Stage, at: usize, source: &Origin, path: &str, headers: &[(&'static str, &str)]) -> Ended {
+async fn get(
+    stage: &Stage,
+    at: usize,
+    source: &Origin,
+    path: &str,
+    headers: &[(&'static str, &str)],
+) -> Ended {
     let reply = wire::get(&stage.way(at, source.address), path, headers).await;
     assert_eq!(reply.status, StatusCode::OK, "{}", stage.logs());
     reply.end().await
@@ -51,14 +64,25 @@ async fn a_file_leaves_its_source_once_and_again_when_it_has_changed() {
     let source = stage
         .origin(move |seen| {
             let at = present.load(Ordering::SeqCst);
-            serve(seen, &held[at], &[("etag", ["\"1\"", "\"2\""][at]), ("x-index", "yes")])
+            serve(
+                seen,
+                &held[at],
+                &[("etag", ["\"1\"", "\"2\""][at]), ("x-index", "yes")],
+            )
         })
         .await;
     for (at, version) in versions.iter().enumerate() {
         now.store(at, Ordering::SeqCst);
         let before = copies(&stage).await;
-        let paths = ["/files/a.whl", "/files/a.whl?Signature=1", "/files/a.whl?Expires=2&Signature=3"];
-        let downloads = paths.iter().enumerate().map(|(agent, path)| get(&stage, agent, &source, path, &[]));
+        let paths = [
+            "/files/a.whl",
+            "/files/a.whl?Signature=1",
+            "/files/a.whl?Expires=2&Signature=3",
+        ];
+        let downloads = paths
+            .iter()
+            .enumerate()
+            .map(|(agent, path)| get(&stage, agent, &source, path, &[]));
         for came in join_all(downloads).await {
             assert!(!came.cut && came.bytes == *version, "{}", stage.logs());
         }
@@ -70,7 +94,14 @@ async fn a_file_leaves_its_source_once_and_again_when_it_has_changed() {
     for (wanted, status, length) in [("\"2\"", 206, 100), ("\"1\"", 200, FILE_BYTES)] {
         let headers = [("range", "bytes=100-199"), ("if-range", wanted)];
         let reply = wire::get(&stage.way(0, source.address), "/files/a.whl", &headers).await;
-        assert_eq!((reply.status.as_u16(), reply.header("x-index"), reply.header("etag")), (status, "yes", "\"2\""));
+        assert_eq!(
+            (
+                reply.status.as_u16(),
+                reply.header("x-index"),
+                reply.header("etag")
+            ),
+            (status, "yes", "\"2\"")
+        );
         assert_eq!(reply.whole().await.len() as u64, length);
     }
 }
@@ -83,16 +114,27 @@ async fn what_changes_in_mid_download_is_never_mixed() {
     let (given, held) = (AtomicUsize::new(0), versions.clone());
     let source = stage
         .origin(move |seen| {
-            let parts =
-                if seen.method == "GET" { given.fetch_add(1, Ordering::SeqCst) } else { given.load(Ordering::SeqCst) };
+            let parts = if seen.method == "GET" {
+                given.fetch_add(1, Ordering::SeqCst)
+            } else {
+                given.load(Ordering::SeqCst)
+            };
             let at = usize::from(parts >= 3);
             serve(seen, &held[at], &[("etag", ["\"1\"", "\"2\""][at])])
         })
         .await;
-    let mixed = |came: &Ended| !versions.iter().any(|version| version.starts_with(&came.bytes));
+    let mixed = |came: &Ended| {
+        !versions
+            .iter()
+            .any(|version| version.starts_with(&came.bytes))
+    };
     let came = join_all((0..2).map(|agent| get(&stage, agent, &source, "/files/a", &[]))).await;
     for came in &came {
-        assert!(!mixed(came) && (came.cut || came.bytes.len() as u64 == FILE_BYTES), "{}", stage.logs());
+        assert!(
+            !mixed(came) && (came.cut || came.bytes.len() as u64 == FILE_BYTES),
+            "{}",
+            stage.logs()
+        );
     }
     wait::until("the new one is there", async || {
         let came = get(&stage, 0, &source, "/files/a", &[]).await;
@@ -114,14 +156,21 @@ async fn nobody_gets_what_the_source_gives_to_others() {
             _ => Reply::Say(reply(401, &[("www-authenticate", "Bearer")], b"")),
         })
         .await;
-    for (who, right) in [("Bearer ours", &ours), ("Bearer theirs", &theirs), ("Bearer ours", &ours)] {
+    for (who, right) in [
+        ("Bearer ours", &ours),
+        ("Bearer theirs", &theirs),
+        ("Bearer ours", &ours),
+    ] {
         for at in 0..2 {
             let came = get(&stage, at, &source, "/files/a", &[("authorization", who)]).await;
             assert!(came.bytes == *right, "{who} at {at}");
         }
     }
     let refused = wire::get(&stage.way(0, source.address), "/files/a", &[]).await;
-    assert_eq!((refused.status, refused.header("www-authenticate")), (StatusCode::UNAUTHORIZED, "Bearer"));
+    assert_eq!(
+        (refused.status, refused.header("www-authenticate")),
+        (StatusCode::UNAUTHORIZED, "Bearer")
+    );
     assert!(copies(&stage).await <= 2.04, "{}", stage.logs());
 }
 
@@ -133,7 +182,11 @@ async fn a_length_that_comes_with_ranges_alone_is_enough() {
     let source = stage
         .origin(move |seen| match seen.method.as_str() {
             "HEAD" => {
-                let headers = [("etag", "\"1\""), ("accept-ranges", "bytes"), ("transfer-encoding", "chunked")];
+                let headers = [
+                    ("etag", "\"1\""),
+                    ("accept-ranges", "bytes"),
+                    ("transfer-encoding", "chunked"),
+                ];
                 Reply::Say(reply(200, &headers, b""))
             }
             _ => serve(seen, &held, &[("etag", "\"1\"")]),
@@ -143,19 +196,32 @@ async fn a_length_that_comes_with_ranges_alone_is_enough() {
         assert!(get(&stage, at, &source, "/files/a", &[]).await.bytes == file);
     }
     let copies = copies(&stage).await;
-    assert!((1.0..=1.01).contains(&copies), "{copies} copies through the swarm\n{}", stage.logs());
+    assert!(
+        (1.0..=1.01).contains(&copies),
+        "{copies} copies through the swarm\n{}",
+        stage.logs()
+    );
 }
 
 /// A server that makes its files as it sends them: it knows neither lengths nor ranges. It takes a second or two for one.
 fn stream(seen: &Seen, file: &[u8]) -> Reply {
-    let headers = [("etag", "\"1\""), ("transfer-encoding", "chunked"), ("x-index", "yes")];
+    let headers = [
+        ("etag", "\"1\""),
+        ("transfer-encoding", "chunked"),
+        ("x-index", "yes"),
+    ];
     if seen.method == "HEAD" {
         return Reply::Say(reply(200, &headers, b""));
     }
     let chunks = file.chunks(64 * KIB as usize);
-    let chunks = chunks.flat_map(|chunk| [format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat());
+    let chunks = chunks
+        .flat_map(|chunk| [format!("{:x}\r\n", chunk.len()).as_bytes(), chunk, b"\r\n"].concat());
     let body: Vec<u8> = chunks.chain(*b"0\r\n\r\n").collect();
-    Reply::Dribble { bytes: reply(200, &headers, &body), step: 256 * KIB as usize, pause: Duration::from_millis(30) }
+    Reply::Dribble {
+        bytes: reply(200, &headers, &body),
+        step: 256 * KIB as usize,
+        pause: Duration::from_millis(30),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -163,19 +229,32 @@ async fn a_file_of_unknown_length_is_read_by_one_and_others_go_on_without_it() {
     let (mut stage, file) = (stage(3).await, content(8));
     let held = file.clone();
     let source = stage.origin(move |seen| stream(seen, &held)).await;
-    let readings = |path: &str| source.seen().iter().filter(|seen| seen.method == "GET" && seen.path == path).count();
+    let readings = |path: &str| {
+        source
+            .seen()
+            .iter()
+            .filter(|seen| seen.method == "GET" && seen.path == path)
+            .count()
+    };
     for round in ["at once", "again"] {
         let replies = (0..6).map(|client| {
             let way = stage.way(client % 3, source.address);
             async move { wire::get(&way, "/files/a", &[]).await }
         });
         for reply in join_all(replies).await {
-            assert_eq!((reply.status, reply.header("x-index")), (StatusCode::OK, "yes"));
+            assert_eq!(
+                (reply.status, reply.header("x-index")),
+                (StatusCode::OK, "yes")
+            );
             let came = reply.end().await;
             assert!(!came.cut && came.bytes == file, "{round}\n{}", stage.logs());
         }
         let sent = copies(&stage).await;
-        assert!((1.0..=1.02).contains(&sent), "{sent} copies, {round}\n{}", stage.logs());
+        assert!(
+            (1.0..=1.02).contains(&sent),
+            "{sent} copies, {round}\n{}",
+            stage.logs()
+        );
     }
     assert_eq!(readings("/files/a"), 1);
 
@@ -203,10 +282,25 @@ async fn a_file_of_unknown_length_is_read_by_one_and_others_go_on_without_it() {
     }
     stage.agent_mut(0).kill().await;
     assert!(replies.remove(0).1.end().await.cut);
-    for (first, rest) in join_all(replies.into_iter().map(async |(first, rest)| (first, rest.end().await))).await {
-        assert!(!rest.cut && [first, rest.bytes].concat() == file, "{}", stage.logs());
+    for (first, rest) in join_all(
+        replies
+            .into_iter()
+            .map(async |(first, rest)| (first, rest.end().await)),
+    )
+    .await
+    {
+        assert!(
+            !rest.cut && [first, rest.bytes].concat() == file,
+            "{}",
+            stage.logs()
+        );
     }
-    assert!(readings("/files/c") <= 3, "{} readings\n{}", readings("/files/c"), stage.logs());
+    assert!(
+        readings("/files/c") <= 3,
+        "{} readings\n{}",
+        readings("/files/c"),
+        stage.logs()
+    );
 }
 
 /// The first answer breaks off in the middle, and one that ends with its connection could have.
@@ -219,7 +313,9 @@ async fn a_file_of_unknown_length_that_breaks_off_is_not_taken_for_a_whole_one()
             let reply = stream(seen, &held);
             if seen.path == "/files/unframed" {
                 let head = b"HTTP/1.1 200 Status\r\netag: \"1\"\r\nconnection: close\r\n\r\n";
-                return Reply::Close([&head[..], if seen.method == "HEAD" { b"" } else { &held }].concat());
+                return Reply::Close(
+                    [&head[..], if seen.method == "HEAD" { b"" } else { &held }].concat(),
+                );
             }
             match reply {
                 Reply::Dribble { mut bytes, .. } if asked.fetch_add(1, Ordering::SeqCst) == 0 => {
@@ -236,7 +332,11 @@ async fn a_file_of_unknown_length_that_breaks_off_is_not_taken_for_a_whole_one()
         }
     }
     let sent = copies(&stage).await;
-    assert!((1.4..=1.6).contains(&sent), "{sent} copies through the swarm\n{}", stage.logs());
+    assert!(
+        (1.4..=1.6).contains(&sent),
+        "{sent} copies through the swarm\n{}",
+        stage.logs()
+    );
 }
 
 /// Simple servers know no ranges, and object stores sign other URLs for everybody.
@@ -246,7 +346,10 @@ async fn a_marked_request_is_for_the_swarm_whatever_the_source_can_do() {
     let (file, held) = (content(3), content(3));
     let source = stage
         .origin(move |seen| {
-            assert!(seen.header("darter-file").is_none(), "it is for the agent alone");
+            assert!(
+                seen.header("darter-file").is_none(),
+                "it is for the agent alone"
+            );
             Reply::Say(said(seen, reply(200, &[("etag", "\"1\"")], &held)))
         })
         .await;
@@ -257,26 +360,56 @@ async fn a_marked_request_is_for_the_swarm_whatever_the_source_can_do() {
     });
     for (at, reply) in join_all(replies).await.into_iter().enumerate() {
         let progress = reply.header("darter-progress").to_owned();
-        let (_, path) = progress.strip_prefix("http://").unwrap().split_once('/').unwrap();
+        let (_, path) = progress
+            .strip_prefix("http://")
+            .unwrap()
+            .split_once('/')
+            .unwrap();
         assert!(reply.whole().await == file, "{}", stage.logs());
         let told: Value = ask(stage.agent(at), &format!("/{path}")).await;
-        assert_eq!((&told["bytes"], &told["held"]), (&json!(FILE_BYTES), &json!(FILE_BYTES)));
+        assert_eq!(
+            (&told["bytes"], &told["held"]),
+            (&json!(FILE_BYTES), &json!(FILE_BYTES))
+        );
         let got = told["from_peers"].as_u64().unwrap() + told["from_source"].as_u64().unwrap();
         assert!(got >= FILE_BYTES, "{told}");
         tasks.insert(told["task"].to_string());
     }
     assert_eq!(tasks.len(), 1, "the signature does not tell files apart");
     // One request is in vain, since nobody could know.
-    assert!(copies(&stage).await <= 1.1, "{} copies\n{}", copies(&stage).await, stage.logs());
+    assert!(
+        copies(&stage).await <= 1.1,
+        "{} copies\n{}",
+        copies(&stage).await,
+        stage.logs()
+    );
     // Another was asked for, which nobody reads to its end.
     let agent = stage.agent(0);
-    drop(wire::get(&stage.way(0, source.address), "/other", &[("darter-file", "")]).await);
-    wait::until("both are counted", async || metric(agent, "darter_files_total").await == 2).await;
-    wait::until("one has failed", async || metric(agent, "darter_files_failed_total").await == 1).await;
+    drop(
+        wire::get(
+            &stage.way(0, source.address),
+            "/other",
+            &[("darter-file", "")],
+        )
+        .await,
+    );
+    wait::until("both are counted", async || {
+        metric(agent, "darter_files_total").await == 2
+    })
+    .await;
+    wait::until("one has failed", async || {
+        metric(agent, "darter_files_failed_total").await == 1
+    })
+    .await;
     assert_eq!(metric(agent, "darter_file_duration_seconds_count").await, 1);
     assert!(metric(agent, "darter_files_sent_bytes_total").await >= FILE_BYTES);
     let small = [("darter-file", "digest=sha256%3Aab")];
-    assert_eq!(wire::get(&stage.way(0, source.address), "/b", &small).await.status, StatusCode::BAD_REQUEST);
+    assert_eq!(
+        wire::get(&stage.way(0, source.address), "/b", &small)
+            .await
+            .status,
+        StatusCode::BAD_REQUEST
+    );
 }
 
 /// No rule names this file, and each call has another signature in its URL.
@@ -284,15 +417,24 @@ async fn a_marked_request_is_for_the_swarm_whatever_the_source_can_do() {
 async fn darter_get_has_its_file_from_the_swarm() {
     let (stage, file, folder) = (stage(2).await, content(7), tempfile::tempdir().unwrap());
     let held = file.clone();
-    let source = stage.origin(move |seen| serve(seen, &held, &[("etag", "\"1\"")])).await;
+    let source = stage
+        .origin(move |seen| serve(seen, &held, &[("etag", "\"1\"")]))
+        .await;
     for at in 0..2 {
         let url = source.url(&format!("/weights?sig={at}"));
         let agent = stage.agent(at).addresses().proxy.to_string();
         let mut get = tokio::process::Command::new(program());
-        get.current_dir(folder.path()).env_clear().args(["get", &url, "--agent", &agent, "-f", "sig", "--notbs"]);
+        get.current_dir(folder.path())
+            .env_clear()
+            .args(["get", &url, "--agent", &agent, "-f", "sig", "--notbs"]);
         let done = get.output().await.unwrap();
-        let said = String::from_utf8_lossy(&done.stdout).into_owned() + &String::from_utf8_lossy(&done.stderr);
-        assert!(done.status.success() && said.contains(" % from peers"), "{said}\n{}", stage.logs());
+        let said = String::from_utf8_lossy(&done.stdout).into_owned()
+            + &String::from_utf8_lossy(&done.stderr);
+        assert!(
+            done.status.success() && said.contains(" % from peers"),
+            "{said}\n{}",
+            stage.logs()
+        );
         assert!(std::fs::read(folder.path().join("weights")).unwrap() == file);
     }
     let sent = copies(&stage).await;
@@ -305,16 +447,27 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
     const LENGTH: u64 = 1300 * MIB;
     const PART: u64 = 128 * MIB;
     let mut stage = stage(3).await;
-    stage.restart_all(|config| config["cache"]["max_size"] = "300MiB".into()).await;
+    stage
+        .restart_all(|config| config["cache"]["max_size"] = "300MiB".into())
+        .await;
     let file = Blob::layer(7, LENGTH);
     let source = stage
         .origin(move |seen| {
-            let range = seen.range().map_or(0..LENGTH, |range| range.start as u64..(range.end as u64).min(LENGTH));
+            let range = seen.range().map_or(0..LENGTH, |range| {
+                range.start as u64..(range.end as u64).min(LENGTH)
+            });
             let span = format!("bytes {}-{}/{LENGTH}", range.start, range.end - 1);
             let length = LENGTH.to_string();
             match seen.method.as_str() {
-                "HEAD" => Reply::Say(said(seen, reply(200, &[("etag", "\"1\""), ("content-length", &length)], b""))),
-                _ => Reply::Say(reply(206, &[("etag", "\"1\""), ("content-range", &span)], &file.read(range))),
+                "HEAD" => Reply::Say(said(
+                    seen,
+                    reply(200, &[("etag", "\"1\""), ("content-length", &length)], b""),
+                )),
+                _ => Reply::Say(reply(
+                    206,
+                    &[("etag", "\"1\""), ("content-range", &span)],
+                    &file.read(range),
+                )),
             }
         })
         .await;
@@ -323,13 +476,19 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
     let wanted = format!("bytes={}-{}", range.start, range.end - 1);
     let downloads = (0..3).map(|at| {
         let (way, wanted) = (stage.way(at, source.address), wanted.clone());
-        async move { wire::get(&way, "/files/model", &[("range", &wanted)]).await.whole().await }
+        async move {
+            wire::get(&way, "/files/model", &[("range", &wanted)])
+                .await
+                .whole()
+                .await
+        }
     });
     let right = Blob::layer(7, LENGTH).read(range.clone());
     for came in join_all(downloads).await {
         assert!(came == right, "{}", stage.logs());
     }
-    let sent = stage.sum("darter_registry_received_bytes_total").await as f64 / (range.end - range.start) as f64;
+    let sent = stage.sum("darter_registry_received_bytes_total").await as f64
+        / (range.end - range.start) as f64;
     // A piece may leave it twice where readers begin at the same moment.
     assert!(sent <= 1.1, "{sent} copies\n{}", stage.logs());
 }

@@ -19,13 +19,26 @@ type Asked<'a> = (Method, &'a str, Vec<(&'static str, &'a str)>);
 /// Statuses, headers and bodies are those that the registry itself gives, before the agent has the blob and after.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_are_the_registrys() {
-    let stage = Stage::start(Plan { agents: 2, layers: vec![3 * MIB + 5], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![3 * MIB + 5],
+        ..Plan::default()
+    })
+    .await;
     let blob = stage.image.layers()[0].clone();
     let (last, end) = (blob.length() - 1, blob.length());
     let path = stage.blob_path(&blob.digest());
     let manifest = stage.manifest_path();
-    let by_digest = format!("/v2/{}/manifests/{}", stage.image.repository(), stage.image.manifest_digest());
-    let unknown = format!("/v2/{}/blobs/sha256:{}", stage.image.repository(), "0".repeat(64));
+    let by_digest = format!(
+        "/v2/{}/manifests/{}",
+        stage.image.repository(),
+        stage.image.manifest_digest()
+    );
+    let unknown = format!(
+        "/v2/{}/blobs/sha256:{}",
+        stage.image.repository(),
+        "0".repeat(64)
+    );
     let elsewhere = format!("/v2/else/where/blobs/{}", blob.digest());
     let ranges = [
         "bytes=0-0".to_owned(),
@@ -53,7 +66,11 @@ async fn answers_are_the_registrys() {
         (Method::DELETE, &manifest, vec![]),
         (Method::GET, "/v2/no/such/manifests/latest", vec![]),
     ];
-    asked.extend(ranges.iter().map(|range| (Method::GET, path.as_str(), vec![("range", range.as_str())])));
+    asked.extend(
+        ranges
+            .iter()
+            .map(|range| (Method::GET, path.as_str(), vec![("range", range.as_str())])),
+    );
     asked.push((Method::GET, &path, vec![]));
     for round in ["cold", "warm"] {
         for (method, path, headers) in &asked {
@@ -64,14 +81,28 @@ async fn answers_are_the_registrys() {
             // The agent words its own refusals of ranges.
             let refused = own.status == StatusCode::RANGE_NOT_SATISFIABLE;
             for (name, value) in own.headers.iter().filter(|(name, _)| *name != "date") {
-                let described = ["content-length", "content-type", "docker-distribution-api-version"];
+                let described = [
+                    "content-length",
+                    "content-type",
+                    "docker-distribution-api-version",
+                ];
                 if refused && described.contains(&name.as_str()) {
                     continue;
                 }
-                assert_eq!(agents.headers.get(name), Some(value), "{case}: {name} in {:?}", agents.headers);
+                assert_eq!(
+                    agents.headers.get(name),
+                    Some(value),
+                    "{case}: {name} in {:?}",
+                    agents.headers
+                );
             }
             let (own, agents) = (own.whole().await, agents.whole().await);
-            assert!(refused || own == agents, "{case}: {} bytes instead of {}", agents.len(), own.len());
+            assert!(
+                refused || own == agents,
+                "{case}: {} bytes instead of {}",
+                agents.len(),
+                own.len()
+            );
         }
     }
     // What does not ask for the blob's bytes is no pull; what does is one, and the second agent needs no registry.
@@ -82,13 +113,24 @@ async fn answers_are_the_registrys() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_no_registry_would_take_is_refused_as_it_would() {
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let path = stage.blob_path(&stage.image.layers()[0].digest());
     for way in [stage.through(0), stage.way(0, stage.registry.address())] {
-        for digest in ["sha256:abc", "sha256:", "nothing", &format!("sha256:{}", "Z".repeat(64))] {
+        for digest in [
+            "sha256:abc",
+            "sha256:",
+            "nothing",
+            &format!("sha256:{}", "Z".repeat(64)),
+        ] {
             let refused = wire::get(&way, &format!("/v2/demo/app/blobs/{digest}"), &[]).await;
             assert_eq!(refused.status, StatusCode::BAD_REQUEST, "{digest}");
-            let document: serde_json::Value = serde_json::from_slice(&refused.whole().await).unwrap();
+            let document: serde_json::Value =
+                serde_json::from_slice(&refused.whole().await).unwrap();
             assert_eq!(document["errors"][0]["code"], "DIGEST_INVALID", "{digest}");
         }
     }
@@ -106,7 +148,10 @@ async fn what_no_registry_would_take_is_refused_as_it_would() {
 /// A second registry, which the agents trust as they do the first and do not hijack. They are a mirror of the first.
 async fn site(stage: &mut Stage) -> (Registry, Image) {
     let image = Image::new("other/app", "latest", &[MIB], 99);
-    let tls = stage.authority.server(&stage.subnet.registry().to_string()).unwrap();
+    let tls = stage
+        .authority
+        .server(&stage.subnet.registry().to_string())
+        .unwrap();
     let site = stage.site(std::slice::from_ref(&image), Some(tls)).await;
     let main = stage.registry.address().to_string();
     let introduce = |config: &mut Value| {
@@ -120,9 +165,15 @@ async fn site(stage: &mut Stage) -> (Registry, Image) {
 /// The registry's manual has people make a certificate that is its own CA, and give it to the machine.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_that_the_machine_trusts_may_be_the_registrys_own() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let key = rcgen::KeyPair::generate().unwrap();
-    let mut params = rcgen::CertificateParams::new(vec![stage.subnet.registry().to_string()]).unwrap();
+    let mut params =
+        rcgen::CertificateParams::new(vec![stage.subnet.registry().to_string()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let certificate = params.self_signed(&key).unwrap();
     let machines = stage.cluster.directory().join("ca-certificates.crt");
@@ -132,9 +183,14 @@ async fn a_certificate_that_the_machine_trusts_may_be_the_registrys_own() {
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(vec![certificate.into()], key.serialize_der().try_into().unwrap())
+        .with_single_cert(
+            vec![certificate.into()],
+            key.serialize_der().try_into().unwrap(),
+        )
         .unwrap();
-    let site = stage.site(std::slice::from_ref(&stage.image), Some(Arc::new(tls))).await;
+    let site = stage
+        .site(std::slice::from_ref(&stage.image), Some(Arc::new(tls)))
+        .await;
 
     let environment = [("SSL_CERT_FILE", machines.to_str().unwrap())];
     let named = |config: &mut Value| config["registries"][site.address().to_string()] = json!({});
@@ -149,16 +205,33 @@ async fn a_certificate_that_the_machine_trusts_may_be_the_registrys_own() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tunnels_are_blind_and_hijacks_are_not() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let (site, image) = site(&mut stage).await;
     let proxy = stage.agent(0).addresses().proxy;
 
     let trusts_site = stage.authority.client().unwrap();
-    let own = wire::get(&Way::To(site.address(), Some(trusts_site.clone())), "/v2/", &[]).await;
-    let tunnel = Way::Tunnel { proxy, to: site.address(), tls: trusts_site };
+    let own = wire::get(
+        &Way::To(site.address(), Some(trusts_site.clone())),
+        "/v2/",
+        &[],
+    )
+    .await;
+    let tunnel = Way::Tunnel {
+        proxy,
+        to: site.address(),
+        tls: trusts_site,
+    };
     let tunnelled = wire::get(&tunnel, "/v2/", &[]).await;
     assert_eq!(tunnelled.status, StatusCode::OK);
-    assert!(own.certificate.is_some() && tunnelled.certificate == own.certificate, "the site's own certificate");
+    assert!(
+        own.certificate.is_some() && tunnelled.certificate == own.certificate,
+        "the site's own certificate"
+    );
     let layer = &image.layers()[0];
     let path = format!("/v2/other/app/blobs/{}", layer.digest());
     let passed = metric(stage.agent(0), "darter_passed_bytes_total").await;
@@ -167,85 +240,173 @@ async fn tunnels_are_blind_and_hijacks_are_not() {
         metric(stage.agent(0), "darter_passed_bytes_total").await >= passed + layer.length()
     })
     .await;
-    assert_eq!(metric(stage.agent(0), "darter_client_sent_bytes_total").await, 0, "none of it through the swarm");
+    assert_eq!(
+        metric(stage.agent(0), "darter_client_sent_bytes_total").await,
+        0,
+        "none of it through the swarm"
+    );
 
     let hijacked = wire::get(&stage.through(0), "/v2/", &[]).await;
     let direct = wire::get(&stage.direct(), "/v2/", &[]).await;
     assert_eq!(hijacked.status, StatusCode::OK);
-    assert!(hijacked.certificate.is_some() && hijacked.certificate != direct.certificate, "the agent's certificate");
+    assert!(
+        hijacked.certificate.is_some() && hijacked.certificate != direct.certificate,
+        "the agent's certificate"
+    );
 
     // Who does not trust the agent learns in its log what is missing where.
     let (host, tls) = (stage.registry.address(), stage.authority.client().unwrap());
     let stranger = darter_tools::client::Client::direct(host, Some(tls)).through(proxy);
-    assert!(stranger.request(Method::GET, "/v2/", http::HeaderMap::new()).await.is_err());
+    assert!(
+        stranger
+            .request(Method::GET, "/v2/", http::HeaderMap::new())
+            .await
+            .is_err()
+    );
     let told = format!("/etc/docker/certs.d/{host}/ca.crt");
-    let line = async || log(stage.agent(0)).lines().any(|it| it.contains("does not trust this") && it.contains(&told));
+    let line = async || {
+        log(stage.agent(0))
+            .lines()
+            .any(|it| it.contains("does not trust this") && it.contains(&told))
+    };
     crate::wait::until("it is told whom clients have to trust", line).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_serves_the_registry_that_is_meant() {
-    let mut stage = Stage::start(Plan { agents: 2, layers: vec![4 * MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![4 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let (site, other) = site(&mut stage).await;
-    let (main, second) = (stage.registry.address().to_string(), site.address().to_string());
+    let (main, second) = (
+        stage.registry.address().to_string(),
+        site.address().to_string(),
+    );
     let layer = stage.image.layers()[0].clone();
     let path = stage.blob_path(&layer.digest());
     for at in 0..2 {
         let mirror = stage.mirror(at);
-        for ns in [String::new(), format!("?ns={main}"), format!("?ns={}", main.replace(':', "%3A"))] {
+        for ns in [
+            String::new(),
+            format!("?ns={main}"),
+            format!("?ns={}", main.replace(':', "%3A")),
+        ] {
             let manifest = wire::get(&mirror, &format!("{}{ns}", stage.manifest_path()), &[]).await;
-            assert_eq!(manifest.header("docker-content-digest"), stage.image.manifest_digest().to_string(), "{ns}");
+            assert_eq!(
+                manifest.header("docker-content-digest"),
+                stage.image.manifest_digest().to_string(),
+                "{ns}"
+            );
             assert!(manifest.whole().await == stage.image.manifest());
             let blob = wire::get(&mirror, &format!("{path}{ns}"), &[]).await;
-            assert_eq!(blob.header("docker-content-digest"), layer.digest().to_string(), "{ns}");
+            assert_eq!(
+                blob.header("docker-content-digest"),
+                layer.digest().to_string(),
+                "{ns}"
+            );
             assert!(blob.whole().await == layer.read(0..layer.length()), "{ns}");
         }
         let theirs = &other.layers()[0];
         let path = format!("/v2/other/app/blobs/{}", theirs.digest());
         let blob = wire::get(&mirror, &format!("{path}?ns={second}"), &[]).await;
         assert!(blob.whole().await == theirs.read(0..theirs.length()));
-        assert_eq!(wire::get(&mirror, &path, &[]).await.status, StatusCode::NOT_FOUND, "it is not the mirrored one's");
+        assert_eq!(
+            wire::get(&mirror, &path, &[]).await.status,
+            StatusCode::NOT_FOUND,
+            "it is not the mirrored one's"
+        );
         let odd = wire::get(&mirror, &format!("{path}?ns=a/b"), &[]).await;
         assert_eq!(odd.status, StatusCode::BAD_REQUEST);
     }
     let sent = &stage.registry.stats().blobs[&layer.digest()];
-    assert_eq!(sent.body_bytes, layer.length(), "through the mirror, and once for both agents");
-    assert_eq!(site.stats().blobs[&other.layers()[0].digest()].body_bytes, other.layers()[0].length());
+    assert_eq!(
+        sent.body_bytes,
+        layer.length(),
+        "through the mirror, and once for both agents"
+    );
+    assert_eq!(
+        site.stats().blobs[&other.layers()[0].digest()].body_bytes,
+        other.layers()[0].length()
+    );
 }
 
 /// CRI-O, podman and others name no registry: the port says which one they mean.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_further_port_is_the_mirror_of_its_registry() {
-    let mut stage = Stage::start(Plan { agents: 2, layers: vec![MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let other = Image::new("other/app", "latest", &[2 * MIB], 99);
     let site = stage.site(std::slice::from_ref(&other), None).await;
-    let remotes = [format!("https://{}", stage.registry.address()), format!("http://{}", site.address())];
+    let remotes = [
+        format!("https://{}", stage.registry.address()),
+        format!("http://{}", site.address()),
+    ];
     let mut ports = Vec::new();
     for at in 0..2 {
-        let own = [65002, 65003].map(|port| SocketAddr::new(stage.agent(at).addresses().proxy.ip(), port));
-        let listeners = [0, 1].map(|mirror| json!({"listen": own[mirror], "remote": remotes[mirror]}));
-        stage.restart(at, &[], |config| config["registry_mirror"] = json!({"listeners": listeners})).await;
+        let own = [65002, 65003]
+            .map(|port| SocketAddr::new(stage.agent(at).addresses().proxy.ip(), port));
+        let listeners =
+            [0, 1].map(|mirror| json!({"listen": own[mirror], "remote": remotes[mirror]}));
+        stage
+            .restart(at, &[], |config| {
+                config["registry_mirror"] = json!({"listeners": listeners})
+            })
+            .await;
         ports.push(own.map(|port| Way::To(port, None)));
     }
     stage.ready().await;
     let (layer, theirs) = (stage.image.layers()[0].clone(), other.layers()[0].clone());
     let blob = format!("/v2/other/app/blobs/{}", theirs.digest());
     for [first, second] in &ports {
-        assert!(wire::get(first, &stage.manifest_path(), &[]).await.whole().await == stage.image.manifest());
-        assert!(wire::get(second, "/v2/other/app/manifests/latest", &[]).await.whole().await == other.manifest());
-        assert_eq!(wire::get(first, "/v2/other/app/manifests/latest", &[]).await.status, StatusCode::NOT_FOUND);
+        assert!(
+            wire::get(first, &stage.manifest_path(), &[])
+                .await
+                .whole()
+                .await
+                == stage.image.manifest()
+        );
+        assert!(
+            wire::get(second, "/v2/other/app/manifests/latest", &[])
+                .await
+                .whole()
+                .await
+                == other.manifest()
+        );
+        assert_eq!(
+            wire::get(first, "/v2/other/app/manifests/latest", &[])
+                .await
+                .status,
+            StatusCode::NOT_FOUND
+        );
     }
-    assert!(wire::get(&ports[0][1], &blob, &[]).await.whole().await == theirs.read(0..theirs.length()));
+    assert!(
+        wire::get(&ports[0][1], &blob, &[]).await.whole().await == theirs.read(0..theirs.length())
+    );
     site.stop().await;
     // Named by the operator, it need not show that it has the blob: the other agent gives it, and the first port goes on.
-    assert!(wire::get(&ports[1][1], &blob, &[]).await.whole().await == theirs.read(0..theirs.length()));
+    assert!(
+        wire::get(&ports[1][1], &blob, &[]).await.whole().await == theirs.read(0..theirs.length())
+    );
     let own = wire::get(&ports[1][0], &stage.blob_path(&layer.digest()), &[]).await;
     assert!(own.whole().await == layer.read(0..layer.length()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn absolute_form_goes_to_the_swarm() {
-    let stage = Stage::start(Plan { agents: 3, layers: vec![MIB, 5 * MIB], tls: false, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![MIB, 5 * MIB],
+        tls: false,
+        ..Plan::default()
+    })
+    .await;
     stage.pull_all().await;
     stage.sent_once().await;
 }
@@ -253,20 +414,46 @@ async fn absolute_form_goes_to_the_swarm() {
 /// Row 81: a registry whose certificate nobody vouches for is none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_with_an_unknown_certificate_is_refused() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
-    stage.restart_all(|config| config["registries"] = json!({})).await;
-    for path in [stage.manifest_path(), stage.blob_path(&stage.image.layers()[0].digest())] {
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
+    stage
+        .restart_all(|config| config["registries"] = json!({}))
+        .await;
+    for path in [
+        stage.manifest_path(),
+        stage.blob_path(&stage.image.layers()[0].digest()),
+    ] {
         let refused = wire::get(&stage.through(0), &path, &[]).await;
-        assert!(refused.status.is_server_error(), "{path}: {}", refused.status);
+        assert!(
+            refused.status.is_server_error(),
+            "{path}: {}",
+            refused.status
+        );
     }
-    assert_eq!((stage.registry.stats().manifests, stage.registry.stats().blob_gets()), (0, 0));
+    assert_eq!(
+        (
+            stage.registry.stats().manifests,
+            stage.registry.stats().blob_gets()
+        ),
+        (0, 0)
+    );
 }
 
 /// Row 89: v1 stored a layer before it gave the first byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_byte_comes_long_before_the_last() {
     let registry = at_rate(4 * MIB);
-    let stage = Stage::start(Plan { agents: 2, layers: vec![10 * MIB], registry, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![10 * MIB],
+        registry,
+        ..Plan::default()
+    })
+    .await;
     let layer = stage.image.layers()[0].clone();
     let started = Instant::now();
     let mut reply = wire::get(&stage.through(0), &stage.blob_path(&layer.digest()), &[]).await;
@@ -276,22 +463,41 @@ async fn the_first_byte_comes_long_before_the_last() {
     let rest = reply.whole().await;
     let to_last = started.elapsed();
     assert!([first, rest].concat() == layer.read(0..layer.length()));
-    assert!(to_first * 3 < to_last, "the first byte after {to_first:?}, the last after {to_last:?}");
-    assert!(sent < layer.length() / 2, "{sent} bytes had left the registry by then");
+    assert!(
+        to_first * 3 < to_last,
+        "the first byte after {to_first:?}, the last after {to_last:?}"
+    );
+    assert!(
+        sent < layer.length() / 2,
+        "{sent} bytes had left the registry by then"
+    );
 }
 
 /// Row 60: one transfer per node, however many clients ask.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_clients_are_one_pull() {
     let registry = at_rate(16 * MIB);
-    let stage = Stage::start(Plan { agents: 2, layers: vec![10 * MIB], registry, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![10 * MIB],
+        registry,
+        ..Plan::default()
+    })
+    .await;
     let layer = stage.image.layers()[0].clone();
     let path = stage.blob_path(&layer.digest());
-    let gets = (0..10).map(|_| async { wire::get(&stage.through(0), &path, &[]).await.whole().await });
+    let gets =
+        (0..10).map(|_| async { wire::get(&stage.through(0), &path, &[]).await.whole().await });
     for bytes in join_all(gets).await {
         assert!(bytes == layer.read(0..layer.length()));
     }
     let sent = stage.settled().await.blobs[&layer.digest()].clone();
-    assert_eq!((sent.body_bytes, sent.repeated_bytes()), (layer.length(), 0));
-    assert_eq!(metric(stage.agent(0), "darter_client_sent_bytes_total").await, 10 * layer.length());
+    assert_eq!(
+        (sent.body_bytes, sent.repeated_bytes()),
+        (layer.length(), 0)
+    );
+    assert_eq!(
+        metric(stage.agent(0), "darter_client_sent_bytes_total").await,
+        10 * layer.length()
+    );
 }

@@ -23,8 +23,17 @@ fn place() -> TempDir {
 
 /// The program in `folder`, with nothing of this machine's environment.
 fn command(folder: &Path, name: &str, line: &str) -> Command {
-    let mut command = Command::new(if name == "dfget" { folder.join(name) } else { program() });
-    command.current_dir(folder).env_clear().env("HOME", folder).args(line.split_whitespace()).kill_on_drop(true);
+    let mut command = Command::new(if name == "dfget" {
+        folder.join(name)
+    } else {
+        program()
+    });
+    command
+        .current_dir(folder)
+        .env_clear()
+        .env("HOME", folder)
+        .args(line.split_whitespace())
+        .kill_on_drop(true);
     command
 }
 
@@ -38,11 +47,21 @@ fn text(bytes: &[u8]) -> String {
 
 /// What a source of one version of a file says, to who has its beginning as well.
 fn answer(file: &[u8], seen: &Seen) -> Vec<u8> {
-    let from = seen.header("range").and_then(|range| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
+    let from = seen.header("range").and_then(|range| {
+        range
+            .strip_prefix("bytes=")?
+            .strip_suffix('-')?
+            .parse()
+            .ok()
+    });
     match from.filter(|from| *from < file.len() && seen.header("if-range") == Some("\"1\"")) {
         Some(from) => {
             let range = format!("bytes {from}-{}/{}", file.len() - 1, file.len());
-            reply(206, &[("etag", "\"1\""), ("content-range", &range)], &file[from..])
+            reply(
+                206,
+                &[("etag", "\"1\""), ("content-range", &range)],
+                &file[from..],
+            )
         }
         None => reply(200, &[("etag", "\"1\"")], file),
     }
@@ -52,20 +71,47 @@ fn answer(file: &[u8], seen: &Seen) -> Vec<u8> {
 async fn one_command_gets_one_file_without_an_agent() {
     let folder = place();
     let origin = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
-    let done =
-        run(folder.path(), "darter", &format!("get {} --agent none", origin.url("/a/two%20words.txt?x=1"))).await;
+    let done = run(
+        folder.path(),
+        "darter",
+        &format!("get {} --agent none", origin.url("/a/two%20words.txt?x=1")),
+    )
+    .await;
     assert!(done.status.success(), "{}", text(&done.stderr));
-    assert_eq!(std::fs::read(folder.path().join("two words.txt")).unwrap(), b"hello");
-    assert!(text(&done.stdout).starts_with("two words.txt: 5 bytes in "), "{}", text(&done.stdout));
+    assert_eq!(
+        std::fs::read(folder.path().join("two words.txt")).unwrap(),
+        b"hello"
+    );
+    assert!(
+        text(&done.stdout).starts_with("two words.txt: 5 bytes in "),
+        "{}",
+        text(&done.stdout)
+    );
     assert_eq!(text(&done.stderr), "");
     // Nobody is at an agent's port of its own, and a folder is no file.
     let mut closed = Origin::start(|_| Reply::Say(Vec::new())).await;
     closed.stop().await;
-    let line = format!("get {} --agent {} -o new/f", origin.url("/f"), closed.address);
+    let line = format!(
+        "get {} --agent {} -o new/f",
+        origin.url("/f"),
+        closed.address
+    );
     assert!(run(folder.path(), "darter", &line).await.status.success());
-    let refused = run(folder.path(), "darter", &format!("get {} --agent none -o new", origin.url("/f"))).await;
-    assert_eq!((refused.status.code(), text(&refused.stdout).as_str()), (Some(1), ""));
-    assert!(text(&refused.stderr).contains("new is a folder"), "{}", text(&refused.stderr));
+    let refused = run(
+        folder.path(),
+        "darter",
+        &format!("get {} --agent none -o new", origin.url("/f")),
+    )
+    .await;
+    assert_eq!(
+        (refused.status.code(), text(&refused.stdout).as_str()),
+        (Some(1), "")
+    );
+    assert!(
+        text(&refused.stderr).contains("new is a folder"),
+        "{}",
+        text(&refused.stderr)
+    );
 }
 
 /// Lines and codes that scripts of v1's users look for.
@@ -73,21 +119,48 @@ async fn one_command_gets_one_file_without_an_agent() {
 async fn dfget_prints_and_ends_as_v1_did() {
     let folder = place();
     let origin = Origin::start(|seen| {
-        Reply::Say(if seen.path == "/none" { reply(404, &[], b"") } else { answer(b"hello", seen) })
+        Reply::Say(if seen.path == "/none" {
+            reply(404, &[], b"")
+        } else {
+            answer(b"hello", seen)
+        })
     })
     .await;
     let agent = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
-    let head =
-        r"^--\d{4}-\d\d-\d\d \d\d:\d\d:\d\d--  http://\S+\ndfget version:\S+\nworkspace:\S+\nsign:\d+-\d+\.\d{3}\n";
+    let head = r"^--\d{4}-\d\d-\d\d \d\d:\d\d:\d\d--  http://\S+\ndfget version:\S+\nworkspace:\S+\nsign:\d+-\d+\.\d{3}\n";
     let by_agent = r"client:127.0.0.1 connected to node:\S+\nstart download by dragonfly...\n";
     let by_source = r"start download \S+ from the source station\n";
     let through = format!("--agent {}", agent.address);
     let wrong = "0".repeat(32);
     for (path, line, middle, result, code) in [
-        ("/f", through.clone(), by_agent, r"SUCCESS cost:\d+\.\d{3}s length:5 reason:0", 0),
-        ("/f", format!("{through} -p source"), by_source, r"SUCCESS cost:\d+\.\d{3}s length:5 reason:100", 0),
-        ("/f", "--agent none".to_owned(), by_source, r"SUCCESS cost:\d+\.\d{3}s length:5 reason:8", 0),
-        ("/f", "--agent none --notbs".to_owned(), "", r"FAIL\(1104\) cost:\S+ length:-1 reason:1008 error:.+", 80),
+        (
+            "/f",
+            through.clone(),
+            by_agent,
+            r"SUCCESS cost:\d+\.\d{3}s length:5 reason:0",
+            0,
+        ),
+        (
+            "/f",
+            format!("{through} -p source"),
+            by_source,
+            r"SUCCESS cost:\d+\.\d{3}s length:5 reason:100",
+            0,
+        ),
+        (
+            "/f",
+            "--agent none".to_owned(),
+            by_source,
+            r"SUCCESS cost:\d+\.\d{3}s length:5 reason:8",
+            0,
+        ),
+        (
+            "/f",
+            "--agent none --notbs".to_owned(),
+            "",
+            r"FAIL\(1104\) cost:\S+ length:-1 reason:1008 error:.+",
+            80,
+        ),
         (
             "/none",
             "--agent none".to_owned(),
@@ -95,26 +168,57 @@ async fn dfget_prints_and_ends_as_v1_did() {
             r"FAIL\(1104\) cost:\S+ length:-1 reason:8 error:.+ 404 .+",
             80,
         ),
-        ("/f", format!("--agent none -m {wrong}"), by_source, r"FAIL\(1104\) cost:\S+ length:5 reason:2 error:.+", 80),
+        (
+            "/f",
+            format!("--agent none -m {wrong}"),
+            by_source,
+            r"FAIL\(1104\) cost:\S+ length:5 reason:2 error:.+",
+            80,
+        ),
     ] {
-        let done = run(folder.path(), "dfget", &format!("-u {} -o out/f {line}", origin.url(path))).await;
+        let done = run(
+            folder.path(),
+            "dfget",
+            &format!("-u {} -o out/f {line}", origin.url(path)),
+        )
+        .await;
         let printed = text(&done.stdout);
         assert!(
-            Regex::new(&format!("{head}{middle}download {result}\n$")).unwrap().is_match(&printed),
+            Regex::new(&format!("{head}{middle}download {result}\n$"))
+                .unwrap()
+                .is_match(&printed),
             "{line}: {printed}"
         );
-        assert_eq!((done.status.code(), text(&done.stderr).as_str()), (Some(code), ""), "{line}");
-        assert_eq!(std::fs::read(folder.path().join("out/f")).is_ok(), code == 0, "{line}");
+        assert_eq!(
+            (done.status.code(), text(&done.stderr).as_str()),
+            (Some(code), ""),
+            "{line}"
+        );
+        assert_eq!(
+            std::fs::read(folder.path().join("out/f")).is_ok(),
+            code == 0,
+            "{line}"
+        );
         let _ = std::fs::remove_file(folder.path().join("out/f"));
     }
     for (line, code) in [
         ("server --port 15001".to_owned(), 76),
-        (format!("-u {} --agent none --totallimit 1M --home /dev/null/x", origin.url("/f")), 77),
+        (
+            format!(
+                "-u {} --agent none --totallimit 1M --home /dev/null/x",
+                origin.url("/f")
+            ),
+            77,
+        ),
         (format!("-u {} --agent none -o out", origin.url("/f")), 1),
         ("--speed 1".to_owned(), 1),
         ("version".to_owned(), 0),
     ] {
-        assert_eq!(run(folder.path(), "dfget", &line).await.status.code(), Some(code), "{line}");
+        assert_eq!(
+            run(folder.path(), "dfget", &line).await.status.code(),
+            Some(code),
+            "{line}"
+        );
     }
 }
 
@@ -122,15 +226,41 @@ async fn dfget_prints_and_ends_as_v1_did() {
 async fn dfget_writes_its_log_and_names_its_caller() {
     let folder = place();
     let origin = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
-    let line = format!("-u {} --agent none --callsystem deploy --home work --console", origin.url("/f"));
-    let quiet = text(&run(folder.path(), "dfget", &line.replace(" --console", "")).await.stdout);
-    let (plain, verbose) =
-        (run(folder.path(), "dfget", &line).await, run(folder.path(), "dfget", &format!("{line} --verbose")).await);
-    let lines = |done: &Output| text(&done.stdout).lines().filter(|line| line.contains(" sign:")).count();
-    assert!(!quiet.contains("INFO") && lines(&plain) > 0 && lines(&verbose) > lines(&plain), "{}", text(&plain.stdout));
-    assert!(origin.seen()[0].header("user-agent").unwrap().ends_with("(deploy)"));
+    let line = format!(
+        "-u {} --agent none --callsystem deploy --home work --console",
+        origin.url("/f")
+    );
+    let quiet = text(
+        &run(folder.path(), "dfget", &line.replace(" --console", ""))
+            .await
+            .stdout,
+    );
+    let (plain, verbose) = (
+        run(folder.path(), "dfget", &line).await,
+        run(folder.path(), "dfget", &format!("{line} --verbose")).await,
+    );
+    let lines = |done: &Output| {
+        text(&done.stdout)
+            .lines()
+            .filter(|line| line.contains(" sign:"))
+            .count()
+    };
+    assert!(
+        !quiet.contains("INFO") && lines(&plain) > 0 && lines(&verbose) > lines(&plain),
+        "{}",
+        text(&plain.stdout)
+    );
+    assert!(
+        origin.seen()[0]
+            .header("user-agent")
+            .unwrap()
+            .ends_with("(deploy)")
+    );
     let log = std::fs::read_to_string(folder.path().join("work/logs/dfclient.log")).unwrap();
-    assert!(log.contains("download SUCCESS") && log.contains("callsystem:deploy"), "{log}");
+    assert!(
+        log.contains("download SUCCESS") && log.contains("callsystem:deploy"),
+        "{log}"
+    );
     assert!(!folder.path().join(".small-dragonfly").exists());
 }
 
@@ -138,8 +268,16 @@ async fn dfget_writes_its_log_and_names_its_caller() {
 async fn a_call_ends_when_its_time_is_over() {
     let folder = place();
     let origin = Origin::start(|_| Reply::Hang(Vec::new())).await;
-    let done = run(folder.path(), "darter", &format!("get {} --agent none --timeout 100ms", origin.url("/f"))).await;
-    assert_eq!((done.status.code(), text(&done.stderr).as_str()), (Some(1), "it took longer than --timeout\n"));
+    let done = run(
+        folder.path(),
+        "darter",
+        &format!("get {} --agent none --timeout 100ms", origin.url("/f")),
+    )
+    .await;
+    assert_eq!(
+        (done.status.code(), text(&done.stderr).as_str()),
+        (Some(1), "it took longer than --timeout\n")
+    );
 }
 
 /// A command line can be read by each user of the machine.
@@ -148,9 +286,20 @@ async fn secrets_come_from_files_and_variables() {
     let folder = place();
     let origin = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
     std::fs::write(folder.path().join("headers"), "X-File: f\nX-Other: o\n").unwrap();
-    std::fs::write(folder.path().join(".netrc"), "machine 127.0.0.1 login user password secret\n").unwrap();
-    let line = format!("get {} --agent none -H @headers -H X-Line:l --header-env KEY --netrc", origin.url("/f"));
-    let done = command(folder.path(), "darter", &line).env("KEY", "X-Key: k").output().await.unwrap();
+    std::fs::write(
+        folder.path().join(".netrc"),
+        "machine 127.0.0.1 login user password secret\n",
+    )
+    .unwrap();
+    let line = format!(
+        "get {} --agent none -H @headers -H X-Line:l --header-env KEY --netrc",
+        origin.url("/f")
+    );
+    let done = command(folder.path(), "darter", &line)
+        .env("KEY", "X-Key: k")
+        .output()
+        .await
+        .unwrap();
     assert!(done.status.success(), "{}", text(&done.stderr));
     let seen = &origin.seen()[0];
     for (name, value) in [
@@ -170,7 +319,11 @@ async fn secrets_come_from_files_and_variables() {
         let line = format!("get {} --agent none {line}", origin.url("/f"));
         let refused = run(folder.path(), "darter", &line).await;
         assert_eq!(refused.status.code(), Some(code), "{line}");
-        assert!(text(&refused.stderr).contains(says), "{}", text(&refused.stderr));
+        assert!(
+            text(&refused.stderr).contains(says),
+            "{}",
+            text(&refused.stderr)
+        );
     }
     assert_eq!(origin.seen().len(), 1);
 }
@@ -180,33 +333,76 @@ async fn secrets_come_from_files_and_variables() {
 async fn a_wrong_password_is_not_tried_again() {
     let folder = place();
     let overrides = serde_json::json!({"registries": {"{host}": {"insecure_http": true}}});
-    let stage = Stage::start(Plan { agents: 1, layers: vec![KIB], tls: false, overrides, ..Plan::default() }).await;
-    let refusing = |seen: &Seen| Reply::Say(said(seen, reply(401, &[("www-authenticate", "Basic")], b"")));
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![KIB],
+        tls: false,
+        overrides,
+        ..Plan::default()
+    })
+    .await;
+    let refusing = |seen: &Seen| {
+        Reply::Say(said(
+            seen,
+            reply(401, &[("www-authenticate", "Basic")], b""),
+        ))
+    };
     let (near, far) = (Origin::start(refusing).await, stage.origin(refusing).await);
     let agent = stage.agent(0).addresses().proxy.to_string();
     // The agent asks in two ways before it believes a refusal.
-    for (source, agent, asked) in [(&far, "none", 1), (&far, agent.as_str(), 2), (&near, "none", 1)] {
+    for (source, agent, asked) in [
+        (&far, "none", 1),
+        (&far, agent.as_str(), 2),
+        (&near, "none", 1),
+    ] {
         let before = source.seen().len();
-        let line = format!("get {} --agent {agent} -H Authorization:Basic", source.url("/f"));
+        let line = format!(
+            "get {} --agent {agent} -H Authorization:Basic",
+            source.url("/f")
+        );
         let refused = run(folder.path(), "darter", &line).await;
         assert_eq!(refused.status.code(), Some(1));
-        assert!(text(&refused.stderr).contains("answered 401 Unauthorized"), "{}", text(&refused.stderr));
+        assert!(
+            text(&refused.stderr).contains("answered 401 Unauthorized"),
+            "{}",
+            text(&refused.stderr)
+        );
         let asked_now = source.seen().len() - before;
-        assert!((1..=asked).contains(&asked_now), "{asked_now} times, through {agent}");
+        assert!(
+            (1..=asked).contains(&asked_now),
+            "{asked_now} times, through {agent}"
+        );
     }
     // Where the agent alone refuses, the source is there for its user.
     let open = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
-    let done = run(folder.path(), "darter", &format!("get {} --agent {agent}", open.url("/f"))).await;
-    assert!(done.status.success(), "{}\n{}", text(&done.stderr), stage.logs());
+    let done = run(
+        folder.path(),
+        "darter",
+        &format!("get {} --agent {agent}", open.url("/f")),
+    )
+    .await;
+    assert!(
+        done.status.success(),
+        "{}\n{}",
+        text(&done.stderr),
+        stage.logs()
+    );
 }
 
 #[tokio::test]
 async fn of_a_wrong_file_nothing_is_said_to_stay() {
     let folder = place();
     let origin = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
-    let line = format!("get {} --agent none --digest sha256:{}", origin.url("/f"), "0".repeat(64));
+    let line = format!(
+        "get {} --agent none --digest sha256:{}",
+        origin.url("/f"),
+        "0".repeat(64)
+    );
     let wrong = text(&run(folder.path(), "darter", &line).await.stderr);
-    assert!(wrong.contains("not the right one") && !wrong.contains("goes on"), "{wrong}");
+    assert!(
+        wrong.contains("not the right one") && !wrong.contains("goes on"),
+        "{wrong}"
+    );
 }
 
 /// Row 59: killed in the middle, the same command fetches the rest.
@@ -226,8 +422,11 @@ async fn a_killed_call_is_gone_on_with() {
     })
     .await;
     let line = format!("get {} --agent none", origin.url("/f"));
-    let mut killed =
-        command(folder.path(), "darter", &line).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let mut killed = command(folder.path(), "darter", &line)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
     let part = folder.path().join("f.darter-part");
     let held = || std::fs::metadata(&part).map_or(0, |part| part.len());
     wait::until("half of the file is there", async || held() == 4_000_000).await;
@@ -236,6 +435,9 @@ async fn a_killed_call_is_gone_on_with() {
     let done = run(folder.path(), "darter", &line).await;
     assert!(done.status.success(), "{}", text(&done.stderr));
     assert!(std::fs::read(folder.path().join("f")).unwrap() == *file);
-    assert_eq!(origin.seen().last().unwrap().header("range"), Some("bytes=4000000-"));
+    assert_eq!(
+        origin.seen().last().unwrap().header("range"),
+        Some("bytes=4000000-")
+    );
     assert!(!part.exists());
 }

@@ -25,52 +25,102 @@ const ENDED_WITHIN: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_admin_port_tells_what_operators_ask() {
-    let stage = Stage::start(Plan { agents: 2, layers: vec![3 * MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![3 * MIB],
+        ..Plan::default()
+    })
+    .await;
     stage.pull_all().await;
     stage.sent_once().await;
     let whole = stage.image.blob_bytes();
     for agent in stage.agents() {
         for path in ["/livez", "/readyz"] {
-            assert_eq!(admin(agent, path).await.unwrap().0, StatusCode::OK, "{path}");
+            assert_eq!(
+                admin(agent, path).await.unwrap().0,
+                StatusCode::OK,
+                "{path}"
+            );
         }
-        wait::until("no pull is left", async || metric(agent, "darter_active_tasks").await == 0).await;
+        wait::until("no pull is left", async || {
+            metric(agent, "darter_active_tasks").await == 0
+        })
+        .await;
         let samples = samples(agent).await;
-        let build: Vec<&String> = samples.keys().filter(|series| series.starts_with("darter_build_info{")).collect();
+        let build: Vec<&String> = samples
+            .keys()
+            .filter(|series| series.starts_with("darter_build_info{"))
+            .collect();
         assert!(
-            build.len() == 1 && build[0].contains(concat!("version=\"", env!("CARGO_PKG_VERSION"), "\"")),
+            build.len() == 1
+                && build[0].contains(concat!("version=\"", env!("CARGO_PKG_VERSION"), "\"")),
             "{build:?}"
         );
-        assert_eq!((samples["darter_members"], samples["darter_members_lost_total"]), (2, 0));
+        assert_eq!(
+            (
+                samples["darter_members"],
+                samples["darter_members_lost_total"]
+            ),
+            (2, 0)
+        );
         assert_eq!(samples["darter_client_sent_bytes_total"], whole);
-        let bytes = samples["darter_registry_received_bytes_total"] + samples["darter_peer_received_bytes_total"];
+        let bytes = samples["darter_registry_received_bytes_total"]
+            + samples["darter_peer_received_bytes_total"];
         assert!(bytes >= whole, "{samples:?}");
-        assert_eq!(admin(agent, "/nothing").await.unwrap().0, StatusCode::NOT_FOUND);
-        let post = wire::send(&Way::To(agent.addresses().admin, None), Method::POST, "/metrics", &[]).await;
+        assert_eq!(
+            admin(agent, "/nothing").await.unwrap().0,
+            StatusCode::NOT_FOUND
+        );
+        let post = wire::send(
+            &Way::To(agent.addresses().admin, None),
+            Method::POST,
+            "/metrics",
+            &[],
+        )
+        .await;
         assert_eq!(post.status, StatusCode::METHOD_NOT_ALLOWED);
     }
     let mut pieces = BTreeMap::new();
     for agent in stage.agents() {
-        let samples = samples(agent).await.into_iter().filter(|(series, _)| series.starts_with("darter_pieces_total{"));
+        let samples = samples(agent)
+            .await
+            .into_iter()
+            .filter(|(series, _)| series.starts_with("darter_pieces_total{"));
         samples.for_each(|(series, count)| *pieces.entry(series).or_insert(0) += count);
     }
-    let sources: Vec<&str> = pieces.keys().filter_map(|series| series.split('"').nth(1)).collect();
+    let sources: Vec<&str> = pieces
+        .keys()
+        .filter_map(|series| series.split('"').nth(1))
+        .collect();
     assert_eq!(sources, ["Peer", "Registry"], "{pieces:?}");
-    let (sent, got) =
-        (stage.sum("darter_peer_sent_bytes_total").await, stage.sum("darter_peer_received_bytes_total").await);
+    let (sent, got) = (
+        stage.sum("darter_peer_sent_bytes_total").await,
+        stage.sum("darter_peer_received_bytes_total").await,
+    );
     assert!(sent >= got && got >= whole, "sent {sent}, received {got}");
 }
 
 /// Row 117: what v1's users learned from the supernode. A series is there before it counts, so that its rise is seen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cluster_is_seen_from_any_node() {
-    let mut stage = Stage::start(Plan { agents: 3, layers: vec![MIB, 2 * MIB], ..Plan::default() }).await;
-    let counted = |samples: &BTreeMap<String, u64>| (samples["darter_known_tasks"], samples["darter_holders"]);
+    let mut stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![MIB, 2 * MIB],
+        ..Plan::default()
+    })
+    .await;
+    let counted = |samples: &BTreeMap<String, u64>| {
+        (samples["darter_known_tasks"], samples["darter_holders"])
+    };
     for agent in stage.agents() {
         let samples = samples(agent).await;
         assert_eq!(samples["darter_members"], 3);
         assert_eq!(counted(&samples), (0, 0), "nobody has anything yet");
         for reason in ["HomeSilent", "PeersSlow", "Poisoned", "NoCache"] {
-            assert_eq!(samples[&format!("darter_fallbacks_total{{reason=\"{reason}\"}}")], 0);
+            assert_eq!(
+                samples[&format!("darter_fallbacks_total{{reason=\"{reason}\"}}")],
+                0
+            );
         }
         assert_eq!(samples["darter_evictions_total"], 0);
         assert_eq!(samples["darter_registry_received_bytes_total"], 0);
@@ -90,22 +140,42 @@ async fn the_cluster_is_seen_from_any_node() {
     for at in [0, 1] {
         let samples = samples(stage.agent(at)).await;
         let whole = stage.image.blob_bytes();
-        let got = samples["darter_registry_received_bytes_total"] + samples["darter_peer_received_bytes_total"];
+        let got = samples["darter_registry_received_bytes_total"]
+            + samples["darter_peer_received_bytes_total"];
         assert!(got >= whole, "{samples:?}");
-        pieces +=
-            samples.iter().filter(|(name, _)| name.starts_with("darter_pieces_total{")).map(|it| it.1).sum::<u64>();
+        pieces += samples
+            .iter()
+            .filter(|(name, _)| name.starts_with("darter_pieces_total{"))
+            .map(|it| it.1)
+            .sum::<u64>();
     }
-    let all: u64 = stage.image.blobs().map(|blob| u64::from(stage.geometry(blob).pieces())).sum();
-    assert_eq!(pieces, 2 * (all + 1), "each of the two stored every piece, and the manifest");
+    let all: u64 = stage
+        .image
+        .blobs()
+        .map(|blob| u64::from(stage.geometry(blob).pieces()))
+        .sum();
+    assert_eq!(
+        pieces,
+        2 * (all + 1),
+        "each of the two stored every piece, and the manifest"
+    );
     // Who is gone holds nothing that anybody could get.
     stage.agent_mut(1).stop().await;
-    wait::until("a leaver counts no more", async || counted(&samples(stage.agent(2)).await) == (blobs, blobs)).await;
+    wait::until("a leaver counts no more", async || {
+        counted(&samples(stage.agent(2)).await) == (blobs, blobs)
+    })
+    .await;
 }
 
 /// A kubelet ends an agent that does not answer it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_are_answered_whoever_else_is_there() {
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let port = stage.agent(0).addresses().admin;
     // More than there are places; half of them ask for megabytes and read nothing.
     let mut others = Vec::new();
@@ -119,7 +189,11 @@ async fn probes_are_answered_whoever_else_is_there() {
         if at % 20 == 19 {
             for path in ["/livez", "/readyz"] {
                 let probed = timeout(PROBED_WITHIN, admin(stage.agent(0), path)).await;
-                assert_eq!(probed.expect("in time").unwrap().0, StatusCode::OK, "{path} beside {at}");
+                assert_eq!(
+                    probed.expect("in time").unwrap().0,
+                    StatusCode::OK,
+                    "{path} beside {at}"
+                );
             }
         }
     }
@@ -127,12 +201,19 @@ async fn probes_are_answered_whoever_else_is_there() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_told_to_stop_leaves_first() {
-    let mut stage = Stage::start(Plan { agents: 3, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 3,
+        ..Plan::default()
+    })
+    .await;
     let leaver = 2;
     // Started here, for its exit code.
     stage.agent_mut(leaver).stop().await;
     let mut leaves = command(program());
-    leaves.args(["agent", "--config"]).arg(stage.agent(leaver).config_file()).stderr(Stdio::null());
+    leaves
+        .args(["agent", "--config"])
+        .arg(stage.agent(leaver).config_file())
+        .stderr(Stdio::null());
     let mut child = leaves.spawn().unwrap();
     stage.ready().await;
     let told = Instant::now();
@@ -144,7 +225,10 @@ async fn who_is_told_to_stop_leaves_first() {
         })
         .await;
     }
-    let status = tokio::time::timeout(ENDED_WITHIN, child.wait()).await.expect("it ends").unwrap();
+    let status = tokio::time::timeout(ENDED_WITHIN, child.wait())
+        .await
+        .expect("it ends")
+        .unwrap();
     assert!(told.elapsed() < ENDED_WITHIN);
     assert_eq!(status.code(), Some(0));
 }
@@ -152,7 +236,12 @@ async fn who_is_told_to_stop_leaves_first() {
 /// An agent that is told to stop while clients read ends all the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_does_not_read_keeps_no_agent() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![24 * MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![24 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let path = stage.blob_path(&stage.image.layers()[0].digest());
     let mut reply = wire::get(&stage.through(0), &path, &[]).await;
     assert!(reply.next().await.is_some_and(|bytes| bytes.is_ok()));
@@ -160,5 +249,8 @@ async fn a_client_that_does_not_read_keeps_no_agent() {
     // Its own deadline is no shorter than this test's.
     stage.agent_mut(0).stop().await;
     assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
-    assert!(reply.end().await.cut, "the client sees that it has not got everything");
+    assert!(
+        reply.end().await.cut,
+        "the client sees that it has not got everything"
+    );
 }

@@ -54,7 +54,12 @@ struct Scene {
 
 impl Scene {
     async fn start(agents: usize, bytes: u64, manner: Manner) -> Self {
-        let plan = Plan { agents, layers: vec![bytes], piece_bytes: Some(PIECE_BYTES), ..Plan::default() };
+        let plan = Plan {
+            agents,
+            layers: vec![bytes],
+            piece_bytes: Some(PIECE_BYTES),
+            ..Plan::default()
+        };
         let mut stage = Stage::start(plan).await;
         stage.make_home(0).await;
         let blob = stage.image.layers()[0].clone();
@@ -62,9 +67,16 @@ impl Scene {
         let liar = Member::join(&stage, 0).await;
         let witness = Member::join(&stage, 1).await;
         let geometry = stage.geometry(&blob);
-        liar.register(TaskId::blob(blob.digest()), geometry, true).await;
+        liar.register(TaskId::blob(blob.digest()), geometry, true)
+            .await;
         let (liar, _serving) = Liar::start(liar, manner, blob.clone(), geometry);
-        Self { stage, blob, liar, witness, _serving }
+        Self {
+            stage,
+            blob,
+            liar,
+            witness,
+            _serving,
+        }
     }
 
     /// How often an agent has asked the liar.
@@ -75,12 +87,17 @@ impl Scene {
     /// Whether the home sends those to the liar who have just come.
     async fn is_named(&self) -> bool {
         let task = TaskId::blob(self.blob.digest());
-        self.witness.is_sent_to(self.liar.member.id, task, self.stage.geometry(&self.blob)).await
+        self.witness
+            .is_sent_to(self.liar.member.id, task, self.stage.geometry(&self.blob))
+            .await
     }
 
     /// Whoever comes when the home has been told is not sent to the liar, nor introduced to it.
     async fn spares(&self, late: usize) {
-        wait::until("the home sends nobody to the liar", async || !self.is_named().await).await;
+        wait::until("the home sends nobody to the liar", async || {
+            !self.is_named().await
+        })
+        .await;
         self.stage.get(late, &self.blob).await;
         assert_eq!(self.asked_by(late), 0, "the latecomer asked it");
     }
@@ -91,22 +108,36 @@ impl Scene {
 async fn lied_to(manner: Manner, asked_max: impl Fn(Duration) -> usize) {
     let scene = Scene::start(4, 24 * MIB, manner).await;
     let (stage, victims) = (&scene.stage, [1, 2]);
-    wait::until("the home sends others to the liar", async || scene.is_named().await).await;
+    wait::until("the home sends others to the liar", async || {
+        scene.is_named().await
+    })
+    .await;
 
     let begun = Instant::now();
     join_all(victims.map(|at| stage.get(at, &scene.blob))).await;
     let pulled = begun.elapsed();
     for at in victims {
         let asked = scene.asked_by(at);
-        assert!((1..=asked_max(pulled)).contains(&asked), "agent {at} asked it {asked} times in {pulled:?}");
+        assert!(
+            (1..=asked_max(pulled)).contains(&asked),
+            "agent {at} asked it {asked} times in {pulled:?}"
+        );
         if manner == Manner::WrongBytes {
             assert!(metric(stage.agent(at), "darter_peer_wrong_bytes_total").await >= PIECE_BYTES);
-            assert!(log(stage.agent(at)).contains("a peer sent a wrong piece"), "{}", stage.logs());
+            assert!(
+                log(stage.agent(at)).contains("a peer sent a wrong piece"),
+                "{}",
+                stage.logs()
+            );
         }
     }
     // What it did not give came from others.
     let again = stage.sent(&scene.blob).repeated_bytes();
-    assert!(again <= AGAIN_MAX * PIECE_BYTES, "{again} bytes again\n{}", stage.logs());
+    assert!(
+        again <= AGAIN_MAX * PIECE_BYTES,
+        "{again} bytes again\n{}",
+        stage.logs()
+    );
     assert_eq!(stage.sum("darter_poisoned_blobs_total").await, 0);
     scene.spares(3).await;
 }
@@ -118,13 +149,22 @@ async fn who_vouches_for_wrong_bytes_is_found_out() {
     let scene = Scene::start(3, 12 * MIB, Manner::SignsWrongBytes).await;
     let (stage, blob, victim, late) = (&scene.stage, &scene.blob, 1, 2);
     let path = stage.blob_path(&blob.digest());
-    let ended = wire::get(&stage.through(victim), &path, &[]).await.end().await;
+    let ended = wire::get(&stage.through(victim), &path, &[])
+        .await
+        .end()
+        .await;
     assert!(scene.asked_by(victim) > 0, "it was lied to");
     assert!(ended.cut, "{} bytes as the whole blob", ended.bytes.len());
     assert!((ended.bytes.len() as u64) < blob.length());
-    assert_eq!(metric(stage.agent(victim), "darter_poisoned_blobs_total").await, 1);
+    assert_eq!(
+        metric(stage.agent(victim), "darter_poisoned_blobs_total").await,
+        1
+    );
 
     stage.get(victim, blob).await;
     scene.spares(late).await;
-    assert_eq!(metric(stage.agent(late), "darter_poisoned_blobs_total").await, 0);
+    assert_eq!(
+        metric(stage.agent(late), "darter_poisoned_blobs_total").await,
+        0
+    );
 }

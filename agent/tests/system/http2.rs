@@ -51,23 +51,41 @@ impl Client {
     }
 
     /// On a connection to `to` in which HTTP/2 was agreed on.
-    pub(crate) async fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, to: SocketAddr) -> Self {
+    pub(crate) async fn over(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        to: SocketAddr,
+    ) -> Self {
         let io = TokioIo::new(stream);
-        let (sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
+        let (sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
+            .await
+            .unwrap();
         let driver = AbortOnDropHandle::new(tokio::spawn(async move {
             // Whoever waits for an answer gets the same error.
             let _ = connection.await;
         }));
-        Self { to, sender, _driver: driver }
+        Self {
+            to,
+            sender,
+            _driver: driver,
+        }
     }
 
     pub(crate) fn request(&self, method: &Method, path: &str) -> Builder {
-        Request::builder().method(method).uri(format!("https://{}{path}", self.to))
+        Request::builder()
+            .method(method)
+            .uri(format!("https://{}{path}", self.to))
     }
 
     async fn send(&self, request: Builder, body: Bytes) -> (http::response::Parts, Incoming) {
-        let answer = self.sender.clone().send_request(request.body(Full::new(body)).unwrap());
-        tokio::time::timeout(wait::PATIENCE, answer).await.expect("an answer").unwrap().into_parts()
+        let answer = self
+            .sender
+            .clone()
+            .send_request(request.body(Full::new(body)).unwrap());
+        tokio::time::timeout(wait::PATIENCE, answer)
+            .await
+            .expect("an answer")
+            .unwrap()
+            .into_parts()
     }
 
     pub(crate) async fn whole(&self, request: Builder) -> (http::response::Parts, Bytes) {
@@ -81,7 +99,10 @@ async fn tunnel(stage: &Stage, at: usize, to: SocketAddr) -> TlsStream<TcpStream
     let (status, stream) = wire::tunnel(stage.agent(at).addresses().proxy, &to.to_string()).await;
     assert_eq!(status, 200);
     let tls = TlsConnector::from(over_http2(&stage.agent(at).tls()));
-    let stream = tls.connect(ServerName::IpAddress(to.ip().into()), stream).await.unwrap();
+    let stream = tls
+        .connect(ServerName::IpAddress(to.ip().into()), stream)
+        .await
+        .unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
     stream
 }
@@ -94,11 +115,20 @@ fn blob(stage: &Stage) -> (Blob, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_comes_as_over_http1_a_hundred_at_a_time() {
-    let stage = Stage::start(Plan { agents: 2, layers: vec![5 * MIB + 3], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![5 * MIB + 3],
+        ..Plan::default()
+    })
+    .await;
     let (blob, path) = blob(&stage);
     let client = Client::connect(&stage, 0, stage.registry.address()).await;
     let manifest = stage.manifest_path();
-    let unknown = format!("/v2/{}/blobs/sha256:{}", stage.image.repository(), "0".repeat(64));
+    let unknown = format!(
+        "/v2/{}/blobs/sha256:{}",
+        stage.image.repository(),
+        "0".repeat(64)
+    );
     for (method, path, range) in [
         (Method::GET, "/v2/", None),
         (Method::HEAD, &*manifest, None),
@@ -123,7 +153,12 @@ async fn everything_comes_as_over_http1_a_hundred_at_a_time() {
         assert_eq!(head.status, own.status, "{case}");
         let meant = |name: &str| !["date", "connection", "transfer-encoding"].contains(&name);
         for (name, value) in own.headers.iter().filter(|(name, _)| meant(name.as_str())) {
-            assert_eq!(head.headers.get(name), Some(value), "{case}: {name} in {:?}", head.headers);
+            assert_eq!(
+                head.headers.get(name),
+                Some(value),
+                "{case}: {name} in {:?}",
+                head.headers
+            );
         }
         assert!(bytes == own.whole().await, "{case}");
     }
@@ -148,9 +183,18 @@ async fn everything_comes_as_over_http1_a_hundred_at_a_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uploads_arrive_as_they_were_sent() {
-    let hosts = json!({"hijack": {"hosts": ["{host}"]}, "registries": {"{host}": {"insecure_http": true}}});
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], overrides: hosts, ..Plan::default() }).await;
-    let registry = stage.origin(|seen| Reply::Say(reply(202, &[("location", &seen.path)], b""))).await;
+    let hosts =
+        json!({"hijack": {"hosts": ["{host}"]}, "registries": {"{host}": {"insecure_http": true}}});
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        overrides: hosts,
+        ..Plan::default()
+    })
+    .await;
+    let registry = stage
+        .origin(|seen| Reply::Say(reply(202, &[("location", &seen.path)], b"")))
+        .await;
     let client = Client::connect(&stage, 0, registry.address).await;
     let uploads = (0..20_usize).map(|at| {
         let body = Bytes::from(vec![u8::try_from(at).unwrap(); 300_000 * at]);
@@ -159,8 +203,15 @@ async fn uploads_arrive_as_they_were_sent() {
     });
     for (at, (status, body)) in join_all(uploads).await.into_iter().enumerate() {
         assert_eq!(status, StatusCode::ACCEPTED, "{at}");
-        let seen: Vec<_> = registry.seen().into_iter().filter(|seen| seen.path.ends_with(&format!("/{at}"))).collect();
-        assert!(seen.len() == 1 && seen[0].method == "PATCH" && seen[0].body == body, "{at}");
+        let seen: Vec<_> = registry
+            .seen()
+            .into_iter()
+            .filter(|seen| seen.path.ends_with(&format!("/{at}")))
+            .collect();
+        assert!(
+            seen.len() == 1 && seen[0].method == "PATCH" && seen[0].body == body,
+            "{at}"
+        );
     }
 }
 
@@ -177,28 +228,56 @@ async fn quickest(mut get: impl AsyncFnMut() -> Bytes, length: u64) -> Duration 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_blob_that_is_here_comes_about_as_fast_as_over_http1() {
-    let stage = Stage::start(Plan { agents: 1, layers: vec![128 * MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![128 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let (blob, path) = blob(&stage);
     let way = stage.through(0);
-    let one = quickest(async || wire::get(&way, &path, &[]).await.whole().await, blob.length()).await;
+    let one = quickest(
+        async || wire::get(&way, &path, &[]).await.whole().await,
+        blob.length(),
+    )
+    .await;
     let client = Client::connect(&stage, 0, stage.registry.address()).await;
-    let two = quickest(async || client.whole(client.request(&Method::GET, &path)).await.1, blob.length()).await;
+    let two = quickest(
+        async || client.whole(client.request(&Method::GET, &path)).await.1,
+        blob.length(),
+    )
+    .await;
     println!("128 MiB: {one:?} over HTTP/1.1, {two:?} over HTTP/2");
-    assert!(two <= one * SLOWER_MAX, "{one:?} over HTTP/1.1, {two:?} over HTTP/2");
+    assert!(
+        two <= one * SLOWER_MAX,
+        "{one:?} over HTTP/1.1, {two:?} over HTTP/2"
+    );
 }
 
 /// A hundred requests for a large blob, with windows as wide as there are, of which no byte is read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_reads_nothing_is_sent_little() {
-    let stage = Stage::start(Plan { agents: 1, layers: vec![64 * MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![64 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let (blob, path) = blob(&stage);
     stage.get(0, &blob).await;
     let before = metric(stage.agent(0), "darter_client_sent_bytes_total").await;
     let to = stage.registry.address();
     let host = to.to_string();
-    let fields = [(":method", "GET"), (":scheme", "https"), (":authority", &*host), (":path", &*path)];
-    let block: Vec<u8> =
-        fields.iter().flat_map(|(name, value)| [vec![0], string(name), string(value)].concat()).collect();
+    let fields = [
+        (":method", "GET"),
+        (":scheme", "https"),
+        (":authority", &*host),
+        (":path", &*path),
+    ];
+    let block: Vec<u8> = fields
+        .iter()
+        .flat_map(|(name, value)| [vec![0], string(name), string(value)].concat())
+        .collect();
     let wide = (u32::MAX >> 1).to_be_bytes();
     let mut said = preface();
     said.extend(frame(4, 0, 0, &[&[0, 4][..], &wide].concat()));
@@ -209,7 +288,10 @@ async fn a_client_that_reads_nothing_is_sent_little() {
     silent.flush().await.unwrap();
 
     let sent = sent_at_last(&stage, before).await;
-    println!("{} KiB for {STREAMS} requests of which nothing is read", sent >> 10);
+    println!(
+        "{} KiB for {STREAMS} requests of which nothing is read",
+        sent >> 10
+    );
     assert!(sent <= STREAMS * SLOW_BYTES_MAX, "{sent} bytes");
     // Others are served meanwhile.
     stage.get(0, &blob).await;

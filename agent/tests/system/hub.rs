@@ -25,18 +25,35 @@ struct Hub {
 impl Hub {
     async fn start(agents: usize) -> Self {
         let overrides = json!({"registries": {"{host}": {"insecure_http": true}}});
-        let plan = Plan { agents, layers: vec![64 * KIB], tls: false, overrides, ..Plan::default() };
+        let plan = Plan {
+            agents,
+            layers: vec![64 * KIB],
+            tls: false,
+            overrides,
+            ..Plan::default()
+        };
         let mut stage = Stage::start(plan).await;
         let weights = Bytes::copy_from_slice(&Blob::layer(1, FILE_BYTES).read(0..FILE_BYTES));
         let held = weights.clone();
         // Storage has a validator of its own, and names no digest.
-        let storage = stage.origin(move |seen| serve(seen, &held, &[("etag", "\"of the storage\"")])).await;
+        let storage = stage
+            .origin(move |seen| serve(seen, &held, &[("etag", "\"of the storage\"")]))
+            .await;
         let sha256 = digest("sha256", &weights).replace("sha256:", "");
         let place = storage.url("/storage");
-        let hub = stage.origin(move |seen| answer(seen, &sha256, &place)).await;
+        let hub = stage
+            .origin(move |seen| answer(seen, &sha256, &place))
+            .await;
         let url = hub.url("/");
-        stage.restart_all(|config| config["endpoints"] = json!({"hf": url})).await;
-        Self { stage, hub, storage, weights }
+        stage
+            .restart_all(|config| config["endpoints"] = json!({"hf": url}))
+            .await;
+        Self {
+            stage,
+            hub,
+            storage,
+            weights,
+        }
     }
 }
 
@@ -44,7 +61,10 @@ impl Hub {
 fn answer(seen: &Seen, sha256: &str, storage: &str) -> Reply {
     let path = seen.path.as_str();
     if path.contains("/resolve/") && seen.header(TOKEN.0) != Some(TOKEN.1) {
-        let code = [("x-error-code", "GatedRepo"), ("x-error-message", "Access is restricted")];
+        let code = [
+            ("x-error-code", "GatedRepo"),
+            ("x-error-message", "Access is restricted"),
+        ];
         return Reply::Say(said(seen, reply(403, &code, b"restricted")));
     }
     if path.ends_with("/weights") {
@@ -62,57 +82,101 @@ fn answer(seen: &Seen, sha256: &str, storage: &str) -> Reply {
     }
     if path.contains("/tree/") {
         let list = json!([{"path": "weights", "size": FILE_BYTES, "xetHash": "another way"}]);
-        let next = [("link", "</api/models/org/model/tree/main?cursor=2>; rel=\"next\"")];
+        let next = [(
+            "link",
+            "</api/models/org/model/tree/main?cursor=2>; rel=\"next\"",
+        )];
         return Reply::Say(reply(200, &next, list.to_string().as_bytes()));
     }
-    Reply::Say(said(seen, reply(404, &[("x-error-code", "EntryNotFound")], b"")))
+    Reply::Say(said(
+        seen,
+        reply(404, &[("x-error-code", "EntryNotFound")], b""),
+    ))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gated_file_leaves_the_hub_once_and_reaches_whom_it_lets_in() {
-    let Hub { stage, mut hub, storage, weights } = Hub::start(3).await;
+    let Hub {
+        stage,
+        mut hub,
+        storage,
+        weights,
+    } = Hub::start(3).await;
     let path = "/hf/org/model/resolve/main/weights";
     let mut downloads = Vec::new();
     for at in 0..3 {
         let described = wire::send(&stage.mirror(at), Method::HEAD, path, &[TOKEN]).await;
         assert_eq!(described.status, StatusCode::OK, "{}", stage.logs());
         assert_eq!(described.header("content-length"), FILE_BYTES.to_string());
-        assert_eq!(described.header("etag"), format!("\"{}\"", digest("sha256", &weights).replace("sha256:", "")));
+        assert_eq!(
+            described.header("etag"),
+            format!("\"{}\"", digest("sha256", &weights).replace("sha256:", ""))
+        );
         assert_eq!(described.header("x-repo-commit"), COMMIT);
         for gone in ["location", "link", "x-xet-hash"] {
             assert!(!described.headers.contains_key(gone), "{gone}");
         }
         let way = stage.mirror(at);
-        downloads.push(async move { wire::get(&way, path, &[TOKEN, ("x-amzn-trace-id", "1")]).await.whole().await });
+        downloads.push(async move {
+            wire::get(&way, path, &[TOKEN, ("x-amzn-trace-id", "1")])
+                .await
+                .whole()
+                .await
+        });
     }
     for came in join_all(downloads).await {
         assert!(came == weights, "{}", stage.logs());
     }
     let sent = stage.sum("darter_registry_received_bytes_total").await as f64 / FILE_BYTES as f64;
     assert!(sent <= 1.02, "{sent} copies\n{}", stage.logs());
-    assert!(storage.seen().iter().all(|seen| seen.header(TOKEN.0).is_none()), "storage saw the token");
+    assert!(
+        storage
+            .seen()
+            .iter()
+            .all(|seen| seen.header(TOKEN.0).is_none()),
+        "storage saw the token"
+    );
 
     // A part, and whoever the hub refuses: in its own words, without a byte.
     let part = wire::get(&stage.mirror(1), path, &[TOKEN, ("range", "bytes=5-9")]).await;
-    assert_eq!((part.status, part.whole().await), (StatusCode::PARTIAL_CONTENT, weights.slice(5..10)));
+    assert_eq!(
+        (part.status, part.whole().await),
+        (StatusCode::PARTIAL_CONTENT, weights.slice(5..10))
+    );
     for token in ["Bearer bad", ""] {
         let refused = wire::get(&stage.mirror(0), path, &[(TOKEN.0, token)]).await;
-        assert_eq!((refused.status, refused.header("x-error-code")), (StatusCode::FORBIDDEN, "GatedRepo"));
+        assert_eq!(
+            (refused.status, refused.header("x-error-code")),
+            (StatusCode::FORBIDDEN, "GatedRepo")
+        );
         assert_eq!(refused.whole().await, "restricted");
     }
 
     // Whom the hub has let in keeps the file while it is down.
     hub.stop().await;
-    for (who, status) in [(TOKEN.1, StatusCode::OK), ("Bearer bad", StatusCode::SERVICE_UNAVAILABLE)] {
+    for (who, status) in [
+        (TOKEN.1, StatusCode::OK),
+        ("Bearer bad", StatusCode::SERVICE_UNAVAILABLE),
+    ] {
         let described = wire::send(&stage.mirror(2), Method::HEAD, path, &[(TOKEN.0, who)]).await;
         assert_eq!(described.status, status, "{}", stage.logs());
     }
-    assert!(wire::get(&stage.mirror(2), path, &[TOKEN]).await.whole().await == weights);
+    assert!(
+        wire::get(&stage.mirror(2), path, &[TOKEN])
+            .await
+            .whole()
+            .await
+            == weights
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lists_lead_back_to_the_agent_and_hint_at_no_other_way() {
-    let Hub { stage, hub: _running, .. } = Hub::start(1).await;
+    let Hub {
+        stage,
+        hub: _running,
+        ..
+    } = Hub::start(1).await;
     let list = wire::get(&stage.mirror(0), "/hf/api/models/org/model/tree/main", &[]).await;
     let here = stage.agent(0).addresses().proxy;
     assert_eq!(list.status, StatusCode::OK, "{}", stage.logs());

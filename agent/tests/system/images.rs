@@ -19,12 +19,19 @@ async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> Origin {
     let image = stage.image.clone();
     let digest = image.manifest_digest().to_string();
     let answer = move |seen: &darter_testing::Seen| {
-        let blob = image.blobs().find(|blob| seen.path.ends_with(&blob.digest().hex()));
+        let blob = image
+            .blobs()
+            .find(|blob| seen.path.ends_with(&blob.digest().hex()));
         match (status.load(Ordering::SeqCst), blob) {
             (200, Some(blob)) => serve(seen, &blob.read(0..blob.length()), &[]),
-            (200, None) => {
-                serve(seen, image.manifest(), &[("content-type", MANIFEST_TYPE), ("docker-content-digest", &digest)])
-            }
+            (200, None) => serve(
+                seen,
+                image.manifest(),
+                &[
+                    ("content-type", MANIFEST_TYPE),
+                    ("docker-content-digest", &digest),
+                ],
+            ),
             (status, _) => Reply::Say(said(seen, reply(status, &[], b"{}"))),
         }
     };
@@ -33,32 +40,60 @@ async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> Origin {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_image_comes_from_a_node_in_a_shared_repository_and_in_no_other() {
-    let mut stage = Stage::start(Plan { agents: 3, layers: vec![2 * MIB], tls: false, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![2 * MIB],
+        tls: false,
+        ..Plan::default()
+    })
+    .await;
     let status = Arc::new(AtomicU16::new(200));
     let registry = fickle_registry(&stage, status.clone()).await;
     let secret = Image::new("vault/other", "latest", &[MIB], 7);
     let vault = stage.site(std::slice::from_ref(&secret), None).await;
     let (host, vault_host) = (registry.address.to_string(), vault.address().to_string());
     let configure = |config: &mut Value| {
-        config["registries"] = json!({&host: {"insecure_http": true}, &vault_host: {"insecure_http": true}});
+        config["registries"] =
+            json!({&host: {"insecure_http": true}, &vault_host: {"insecure_http": true}});
         config["repositories"] = json!({format!("{host}/team/*"): {"shared": true}});
     };
     stage.restart_all(configure).await;
-    for (address, repository) in
-        [(registry.address, "team/app"), (registry.address, "vault/app"), (vault.address(), "vault/other")]
-    {
+    for (address, repository) in [
+        (registry.address, "team/app"),
+        (registry.address, "vault/app"),
+        (vault.address(), "vault/other"),
+    ] {
         let client = Client::direct(address, None).through(stage.agent(0).addresses().proxy);
-        client.pull(repository, "latest", &Transfer::default()).await.unwrap();
+        client
+            .pull(repository, "latest", &Transfer::default())
+            .await
+            .unwrap();
     }
-    wait::until("all three are listed", async || listed(&stage, 1).await.len() == 3).await;
+    wait::until("all three are listed", async || {
+        listed(&stage, 1).await.len() == 3
+    })
+    .await;
 
     let layer = &stage.image.layers()[0];
-    let (tag, blob) = ("/v2/team/app/manifests/latest", format!("/v2/team/app/blobs/{}", layer.digest()));
+    let (tag, blob) = (
+        "/v2/team/app/manifests/latest",
+        format!("/v2/team/app/blobs/{}", layer.digest()),
+    );
     for (at, refusal) in [(1, 404), (2, 403)] {
         status.store(refusal, Ordering::SeqCst);
         let way = stage.way(at, registry.address);
-        assert!(wire::get(&way, &blob, &[("range", "bytes=5-9")]).await.whole().await == layer.read(5..10));
-        assert!(wire::get(&way, tag, &[]).await.whole().await == stage.image.manifest()[..], "{}", stage.logs());
+        assert!(
+            wire::get(&way, &blob, &[("range", "bytes=5-9")])
+                .await
+                .whole()
+                .await
+                == layer.read(5..10)
+        );
+        assert!(
+            wire::get(&way, tag, &[]).await.whole().await == stage.image.manifest()[..],
+            "{}",
+            stage.logs()
+        );
         assert!(wire::get(&way, &blob, &[]).await.whole().await == layer.read(0..layer.length()));
         for closed in [
             tag.replace("team", "vault"),
@@ -68,37 +103,69 @@ async fn a_deleted_image_comes_from_a_node_in_a_shared_repository_and_in_no_othe
             format!("/v2/team/app/blobs/{}", secret.layers()[0].digest()),
             format!("/v2/team/app/manifests/{}", secret.manifest_digest()),
         ] {
-            assert_eq!(wire::get(&way, &closed, &[]).await.status, refusal, "{closed}");
+            assert_eq!(
+                wire::get(&way, &closed, &[]).await.status,
+                refusal,
+                "{closed}"
+            );
         }
-        let pusher = [("user-agent", "containerd/2.2.0"), ("accept", MANIFEST_TYPE)];
+        let pusher = [
+            ("user-agent", "containerd/2.2.0"),
+            ("accept", MANIFEST_TYPE),
+        ];
         for path in [tag, &blob] {
-            assert_eq!(wire::send(&way, Method::HEAD, path, &pusher).await.status, refusal, "a push would skip {path}");
+            assert_eq!(
+                wire::send(&way, Method::HEAD, path, &pusher).await.status,
+                refusal,
+                "a push would skip {path}"
+            );
         }
     }
 }
 
 async fn listed(stage: &Stage, at: usize) -> Vec<Value> {
-    ask::<Value>(stage.agent(at), "/api/v1/images").await["images"].as_array().unwrap().clone()
+    ask::<Value>(stage.agent(at), "/api/v1/images").await["images"]
+        .as_array()
+        .unwrap()
+        .clone()
 }
 
 /// Waits until exactly `copies` running agents have the layer on disk and keep the image, and returns them.
 async fn keepers(stage: &Stage, copies: usize) -> Vec<usize> {
-    let running: Vec<usize> = (0..stage.agents().len()).filter(|at| stage.agent(*at).process_id().is_some()).collect();
+    let running: Vec<usize> = (0..stage.agents().len())
+        .filter(|at| stage.agent(*at).process_id().is_some())
+        .collect();
     let layer = stage.image.layers()[0].digest();
-    wait::within(Duration::from_secs(120), &format!("{copies} nodes keep the image"), async || {
-        let holders: Vec<usize> =
-            running.iter().copied().filter(|at| published(stage.agent(*at), &layer).exists()).collect();
-        let kept: u64 = listed(stage, running[0]).await.iter().map(|image| image["kept"].as_u64().unwrap()).sum();
-        (holders.len() == copies && kept == copies as u64).then_some(holders)
-    })
+    wait::within(
+        Duration::from_secs(120),
+        &format!("{copies} nodes keep the image"),
+        async || {
+            let holders: Vec<usize> = running
+                .iter()
+                .copied()
+                .filter(|at| published(stage.agent(*at), &layer).exists())
+                .collect();
+            let kept: u64 = listed(stage, running[0])
+                .await
+                .iter()
+                .map(|image| image["kept"].as_u64().unwrap())
+                .sum();
+            (holders.len() == copies && kept == copies as u64).then_some(holders)
+        },
+    )
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
-    let overrides =
-        json!({"repositories": {"{registry}/demo/*": {"shared": true, "keep": 2}}, "cache": {"idle": "12s"}});
-    let mut stage = Stage::start(Plan { agents: 4, layers: vec![2 * MIB], overrides, ..Plan::default() }).await;
+    let overrides = json!({"repositories": {"{registry}/demo/*": {"shared": true, "keep": 2}}, "cache": {"idle": "12s"}});
+    let mut stage = Stage::start(Plan {
+        agents: 4,
+        layers: vec![2 * MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     stage.pull_all().await;
     let before = keepers(&stage, 2).await;
     let sent = stage.registry.stats().blob_bytes();
@@ -111,10 +178,19 @@ async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_preheated_image_is_kept_over_a_restart_of_all_nodes_until_it_is_released() {
     let overrides = json!({"repositories": {"{registry}/demo/app": {"shared": true}}});
-    let mut stage = Stage::start(Plan { agents: 3, layers: vec![2 * MIB], overrides, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![2 * MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     let name = format!("{}/demo/app:latest", stage.registry.address());
     let too_many = run(stage.agent(0), &["preheat", "--keep", "4", &name]).await;
-    assert!(String::from_utf8_lossy(&too_many.stderr).contains("is kept on 3 of 4 nodes"), "{too_many:?}");
+    assert!(
+        String::from_utf8_lossy(&too_many.stderr).contains("is kept on 3 of 4 nodes"),
+        "{too_many:?}"
+    );
     let kept = run(stage.agent(0), &["preheat", "--keep", "2", &name]).await;
     assert!(kept.status.success(), "{kept:?}");
 
@@ -122,45 +198,83 @@ async fn a_preheated_image_is_kept_over_a_restart_of_all_nodes_until_it_is_relea
         stage.agent_mut(at).stop().await;
     }
     stage.restart_all(|_| {}).await;
-    wait::until("two nodes keep it", async || listed(&stage, 0).await.first().is_some_and(|image| image["kept"] == 2))
-        .await;
+    wait::until("two nodes keep it", async || {
+        listed(&stage, 0)
+            .await
+            .first()
+            .is_some_and(|image| image["kept"] == 2)
+    })
+    .await;
     let clients = [0, 1, 2].map(|at| stage.client(at));
     stage.registry.stop().await;
     for client in clients {
-        client.pull("demo/app", "latest", &Transfer::default()).await.unwrap();
+        client
+            .pull("demo/app", "latest", &Transfer::default())
+            .await
+            .unwrap();
     }
 
     let agent = &stage.cluster.agents()[1];
-    assert!(run(agent, &["images", "--release", &name]).await.status.success());
+    assert!(
+        run(agent, &["images", "--release", &name])
+            .await
+            .status
+            .success()
+    );
     let table = String::from_utf8(run(agent, &["images"]).await.stdout).unwrap();
     let row: Vec<_> = table.lines().last().unwrap().split_whitespace().collect();
-    assert_eq!((table.lines().count(), row[0], &row[4..]), (2, name.as_str(), &["3", "0"][..]), "{table}");
+    assert_eq!(
+        (table.lines().count(), row[0], &row[4..]),
+        (2, name.as_str(), &["3", "0"][..]),
+        "{table}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_agent_logs_in_behind_via_for_reading_only_and_takes_a_new_password() {
     for token_lifetime in [None, Some(Duration::from_secs(60))] {
-        let registry = darter_tools::demo::registry::Options { token_lifetime, ..private() };
-        let mut stage = Stage::start(Plan { agents: 1, layers: vec![2 * MIB], registry, ..Plan::default() }).await;
+        let registry = darter_tools::demo::registry::Options {
+            token_lifetime,
+            ..private()
+        };
+        let mut stage = Stage::start(Plan {
+            agents: 1,
+            layers: vec![2 * MIB],
+            registry,
+            ..Plan::default()
+        })
+        .await;
         let file = stage.cluster.directory().join("login");
         std::fs::write(&file, "puller:wrong\n").unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
         let via = json!({"via": format!("https://{}/v2/demo", stage.registry.address()), "credentials_file": file});
-        stage.restart_all(|config| config["registries"]["front.example"] = via.clone()).await;
+        stage
+            .restart_all(|config| config["registries"]["front.example"] = via.clone())
+            .await;
         let (way, tag) = (stage.mirror(0), "/v2/app/manifests/latest?ns=front.example");
 
-        assert_eq!(wire::get(&way, tag, &[]).await.status, StatusCode::BAD_GATEWAY);
+        assert_eq!(
+            wire::get(&way, tag, &[]).await.status,
+            StatusCode::BAD_GATEWAY
+        );
         let status = String::from_utf8(run(stage.agent(0), &["status"]).await.stdout).unwrap();
         assert!(status.contains("credentials_file"), "{status}");
 
         std::fs::write(&file, "puller:right\n").unwrap();
         assert!(
-            wire::get(&way, tag, &[("authorization", "Basic eDp5")]).await.whole().await == stage.image.manifest()[..]
+            wire::get(&way, tag, &[("authorization", "Basic eDp5")])
+                .await
+                .whole()
+                .await
+                == stage.image.manifest()[..]
         );
         let layer = &stage.image.layers()[0];
         let blob = format!("/v2/app/blobs/{}?ns=front.example", layer.digest());
         assert!(wire::get(&way, &blob, &[]).await.whole().await == layer.read(0..layer.length()));
-        assert_eq!(wire::send(&way, Method::DELETE, tag, &[]).await.status, StatusCode::UNAUTHORIZED);
+        assert_eq!(
+            wire::send(&way, Method::DELETE, tag, &[]).await.status,
+            StatusCode::UNAUTHORIZED
+        );
         let outside = wire::get(&stage.through(0), "/v2/other/app/manifests/latest", &[]).await;
         assert_eq!(outside.status, StatusCode::UNAUTHORIZED);
     }

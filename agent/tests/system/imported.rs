@@ -32,10 +32,23 @@ async fn get(
     let (proxy, to) = (stage.agent(at).addresses().proxy, registry.address());
     let tls = TlsConnector::from(tls.clone());
     let stream = TcpStream::connect(proxy).await.unwrap();
-    let mut stream = tls.connect(ServerName::IpAddress(proxy.ip().into()), stream).await.unwrap();
-    assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"http/1.1"[..]), "Go sends CONNECT as HTTP/1.1");
-    assert_eq!(wire::ask_tunnel(&mut stream, &to.to_string()).await, StatusCode::OK);
-    let stream = tls.connect(ServerName::IpAddress(to.ip().into()), stream).await.unwrap();
+    let mut stream = tls
+        .connect(ServerName::IpAddress(proxy.ip().into()), stream)
+        .await
+        .unwrap();
+    assert_eq!(
+        stream.get_ref().1.alpn_protocol(),
+        Some(&b"http/1.1"[..]),
+        "Go sends CONNECT as HTTP/1.1"
+    );
+    assert_eq!(
+        wire::ask_tunnel(&mut stream, &to.to_string()).await,
+        StatusCode::OK
+    );
+    let stream = tls
+        .connect(ServerName::IpAddress(to.ip().into()), stream)
+        .await
+        .unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
     let client = Client::over(stream, to).await;
     let (head, bytes) = client.whole(client.request(&Method::GET, path)).await;
@@ -45,21 +58,40 @@ async fn get(
 /// Rows 82 and 86, and a file whose supernodes are gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_images_go_through_the_swarm_and_nothing_else_does() {
-    let mut stage = Stage::start(Plan { agents: 2, layers: vec![MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let host = stage.subnet.registry().to_string();
     let authority = Authority::new("wikimedia", &[&host]).unwrap();
-    let names =
-        ["wikimedia/mediawiki", "restricted/mediawiki-multiversion", "wikimedia/mediawiki-services-parsoid", "python3"];
-    let images: Vec<_> =
-        names.iter().zip(20..).map(|(name, seed)| Image::new(name, "1", &[MIB + seed], seed)).collect();
-    let registry = stage.site(&images, Some(authority.server(&host).unwrap())).await;
+    let names = [
+        "wikimedia/mediawiki",
+        "restricted/mediawiki-multiversion",
+        "wikimedia/mediawiki-services-parsoid",
+        "python3",
+    ];
+    let images: Vec<_> = names
+        .iter()
+        .zip(20..)
+        .map(|(name, seed)| Image::new(name, "1", &[MIB + seed], seed))
+        .collect();
+    let registry = stage
+        .site(&images, Some(authority.server(&host).unwrap()))
+        .await;
 
     // One certificate for the proxy itself and for the registry's name.
     let folder = stage.cluster.directory().to_owned();
-    let proxies = stage.agents().iter().map(|agent| agent.addresses().proxy.ip().to_string());
+    let proxies = stage
+        .agents()
+        .iter()
+        .map(|agent| agent.addresses().proxy.ip().to_string());
     let key = KeyPair::generate().unwrap();
-    let certificate =
-        CertificateParams::new(proxies.chain([host]).collect::<Vec<_>>()).unwrap().self_signed(&key).unwrap();
+    let certificate = CertificateParams::new(proxies.chain([host]).collect::<Vec<_>>())
+        .unwrap()
+        .self_signed(&key)
+        .unwrap();
     let file = |name: &str, text: &str| {
         let path = folder.join(name);
         write(&path, text, 0o600);
@@ -96,8 +128,16 @@ supernodes: ["dragonfly1001.eqiad.wmnet"]
         ),
     );
     let imported = folder.join("imported.yaml");
-    let import = Command::new(program()).args(["config", "import", &old, "--output"]).arg(&imported).output().unwrap();
-    assert!(import.status.success(), "{}", String::from_utf8_lossy(&import.stderr));
+    let import = Command::new(program())
+        .args(["config", "import", &old, "--output"])
+        .arg(&imported)
+        .output()
+        .unwrap();
+    assert!(
+        import.status.success(),
+        "{}",
+        String::from_utf8_lossy(&import.stderr)
+    );
     let imported: Value = serde_saphyr::from_str(&fs::read_to_string(imported).unwrap()).unwrap();
     let take_over = |config: &mut Value| {
         for section in ["rules", "hijack", "registries", "registry_mirror"] {
@@ -113,7 +153,9 @@ supernodes: ["dragonfly1001.eqiad.wmnet"]
     let mut roots = RootCertStore::empty();
     roots.add(certificate.der().clone()).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let tls = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let mut tls = tls.with_root_certificates(roots).with_no_client_auth();
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let tls = Arc::new(tls);
@@ -122,14 +164,40 @@ supernodes: ["dragonfly1001.eqiad.wmnet"]
         for at in 0..2 {
             let before = metric(stage.agent(at), "darter_client_sent_bytes_total").await;
             let (repository, digest) = (image.repository(), layer.digest());
-            let manifest = get(&stage, at, &tls, &registry, &format!("/v2/{repository}/manifests/1")).await;
+            let manifest = get(
+                &stage,
+                at,
+                &tls,
+                &registry,
+                &format!("/v2/{repository}/manifests/1"),
+            )
+            .await;
             assert!(manifest.0 == StatusCode::OK && manifest.1 == image.manifest());
-            let blob = get(&stage, at, &tls, &registry, &format!("/v2/{repository}/blobs/{digest}")).await;
-            assert!(blob.0 == StatusCode::OK && blob.1 == layer.read(0..layer.length()), "{repository}");
+            let blob = get(
+                &stage,
+                at,
+                &tls,
+                &registry,
+                &format!("/v2/{repository}/blobs/{digest}"),
+            )
+            .await;
+            assert!(
+                blob.0 == StatusCode::OK && blob.1 == layer.read(0..layer.length()),
+                "{repository}"
+            );
             let sent = metric(stage.agent(at), "darter_client_sent_bytes_total").await - before;
-            assert_eq!(sent, if through_swarm { layer.length() } else { 0 }, "{repository}");
+            assert_eq!(
+                sent,
+                if through_swarm { layer.length() } else { 0 },
+                "{repository}"
+            );
         }
         let sent = registry.stats().blobs[&layer.digest()].body_bytes;
-        assert_eq!(sent, layer.length() * if through_swarm { 1 } else { 2 }, "{}", image.repository());
+        assert_eq!(
+            sent,
+            layer.length() * if through_swarm { 1 } else { 2 },
+            "{}",
+            image.repository()
+        );
     }
 }

@@ -10,9 +10,16 @@ use crate::wait;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_reaches_nobody_asks_the_registry_alone() {
     let layers = vec![2 * MIB; 12];
-    let mut stage = Stage::start(Plan { agents: 4, layers, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 4,
+        layers,
+        ..Plan::default()
+    })
+    .await;
     let (node, others) = (0, [1, 2, 3]);
-    others.iter().for_each(|at| signal(stage.agent(*at).process_id(), Signal::STOP));
+    others
+        .iter()
+        .for_each(|at| signal(stage.agent(*at).process_id(), Signal::STOP));
     // Each pull asks the home of its blob, and then others.
     let isolated = async || metric(stage.agent(node), "darter_isolations_total").await > 0;
     let mut blobs = stage.image.layers().iter();
@@ -24,12 +31,23 @@ async fn a_node_that_reaches_nobody_asks_the_registry_alone() {
     }
     assert!(isolated().await, "{}", log(stage.agent(node)));
     let told = log(stage.agent(node));
-    let port = format!("port {} through, tcp and udp", stage.agent(node).addresses().peer.port());
-    assert!(told.lines().any(|line| line.contains("isolated: no member answers") && line.contains(&port)), "{told}");
+    let port = format!(
+        "port {} through, tcp and udp",
+        stage.agent(node).addresses().peer.port()
+    );
+    assert!(
+        told.lines()
+            .any(|line| line.contains("isolated: no member answers") && line.contains(&port)),
+        "{told}"
+    );
     // From now on nobody is waited for.
     let fallbacks = async |reason: &str| {
         let series = format!("darter_fallbacks_total{{reason=\"{reason}\"}}");
-        samples(stage.agent(node)).await.get(&series).copied().unwrap_or(0)
+        samples(stage.agent(node))
+            .await
+            .get(&series)
+            .copied()
+            .unwrap_or(0)
     };
     let before = fallbacks("HomeSilent").await;
     let rest: Vec<_> = blobs.collect();
@@ -40,21 +58,40 @@ async fn a_node_that_reaches_nobody_asks_the_registry_alone() {
     assert_eq!(fallbacks("HomeSilent").await, before);
     // The pull that found it out may have gone on alone as well.
     assert!(fallbacks("Isolated").await >= rest.len() as u64);
-    others.iter().for_each(|at| signal(stage.agent(*at).process_id(), Signal::CONT));
+    others
+        .iter()
+        .for_each(|at| signal(stage.agent(*at).process_id(), Signal::CONT));
     stage.ready().await;
     // It tries again by itself.
-    wait::until("a member answers", async || log(stage.agent(node)).contains("no longer isolated")).await;
+    wait::until("a member answers", async || {
+        log(stage.agent(node)).contains("no longer isolated")
+    })
+    .await;
     // The homes hear what it has fetched meanwhile, so nobody fetches it a second time.
     let holder = stage.agent(node).addresses().peer;
     wait::until("others hear what it has", async || {
-        let known = join_all(stage.image.layers().iter().map(|blob| holders(stage.agent(1), blob.digest()))).await;
-        known.iter().all(|holders| holders.get(&holder) == Some(&WHOLE))
+        let known = join_all(
+            stage
+                .image
+                .layers()
+                .iter()
+                .map(|blob| holders(stage.agent(1), blob.digest())),
+        )
+        .await;
+        known
+            .iter()
+            .all(|holders| holders.get(&holder) == Some(&WHOLE))
     })
     .await;
     stage.settled().await;
     stage.pull(others).await;
     let stats = stage.settled().await;
     for blob in stage.image.layers() {
-        assert_eq!(stats.blobs[&blob.digest()].body_bytes, blob.length(), "{}", stage.logs());
+        assert_eq!(
+            stats.blobs[&blob.digest()].body_bytes,
+            blob.length(),
+            "{}",
+            stage.logs()
+        );
     }
 }

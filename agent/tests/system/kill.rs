@@ -14,7 +14,12 @@ const PULL_MAX: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everybody_finishes_when_the_agent_that_serves_is_killed() {
-    let stage = Stage::start(Plan { agents: 4, layers: vec![MIB, 14 * MIB, 18 * MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 4,
+        layers: vec![MIB, 14 * MIB, 18 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let (server, others) = (0, [1, 2, 3]);
     stage.pull([server]).await;
     let warm = stage.settled().await.blob_bytes();
@@ -30,8 +35,14 @@ async fn everybody_finishes_when_the_agent_that_serves_is_killed() {
     };
     let ((given, got), ()) = tokio::join!(kill, pull(&stage, others));
     let all = others.len() as u64 * stage.image.blob_bytes();
-    assert!(got < all, "{given} bytes given, {got} of {all} there: it was killed too late to matter");
-    assert!(stage.registry.stats().blob_bytes() > warm, "what died with the server came from the registry");
+    assert!(
+        got < all,
+        "{given} bytes given, {got} of {all} there: it was killed too late to matter"
+    );
+    assert!(
+        stage.registry.stats().blob_bytes() > warm,
+        "what died with the server came from the registry"
+    );
 }
 
 /// Pieces that may leave the registry again because of one dead fetcher: two that it had and nobody else, the one
@@ -44,7 +55,13 @@ const PIECE_BYTES: u64 = MIB;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_fetchers_lease_goes_to_another() {
     let (registry, piece_bytes) = (at_rate(12 * MIB), Some(PIECE_BYTES));
-    let plan = Plan { agents: 5, layers: vec![36 * MIB + 4321], registry, piece_bytes, ..Plan::default() };
+    let plan = Plan {
+        agents: 5,
+        layers: vec![36 * MIB + 4321],
+        registry,
+        piece_bytes,
+        ..Plan::default()
+    };
     let mut stage = Stage::start(plan).await;
     // Losing a home as well is another matter: here it lives.
     stage.make_home(0).await;
@@ -52,7 +69,9 @@ async fn a_dead_fetchers_lease_goes_to_another() {
     let kill = async {
         let victim = wait::within(PULL_MAX, "a fetcher is in its run", async || {
             for at in 1..5 {
-                if metric(stage.agent(at), "darter_registry_received_bytes_total").await >= 2 * PIECE_BYTES {
+                if metric(stage.agent(at), "darter_registry_received_bytes_total").await
+                    >= 2 * PIECE_BYTES
+                {
                     return Some(at);
                 }
             }
@@ -70,25 +89,49 @@ async fn a_dead_fetchers_lease_goes_to_another() {
     };
     let pulls = join_all((0..5).map(|at| timeout(PULL_MAX, stage.try_pull(at))));
     let ((victim, sent), pulled) = tokio::join!(kill, pulls);
-    assert!(sent < blob.length() * 3 / 4, "{sent} of {} sent: it was killed too late to matter", blob.length());
-    for (at, pulled) in pulled.into_iter().enumerate().filter(|(at, _)| *at != victim) {
-        assert!(matches!(pulled, Ok(Ok(_))), "agent {at}: {pulled:?}\n{}", stage.logs());
+    assert!(
+        sent < blob.length() * 3 / 4,
+        "{sent} of {} sent: it was killed too late to matter",
+        blob.length()
+    );
+    for (at, pulled) in pulled
+        .into_iter()
+        .enumerate()
+        .filter(|(at, _)| *at != victim)
+    {
+        assert!(
+            matches!(pulled, Ok(Ok(_))),
+            "agent {at}: {pulled:?}\n{}",
+            stage.logs()
+        );
     }
     let (stats, logs) = (stage.sent(&blob), stage.logs());
-    let times: Vec<usize> = pieces(stage.geometry(&blob)).iter().map(|piece| stats.times_sent(piece)).collect();
+    let times: Vec<usize> = pieces(stage.geometry(&blob))
+        .iter()
+        .map(|piece| stats.times_sent(piece))
+        .collect();
     assert!(
         times.iter().all(|times| (1..=2).contains(times)),
         "how often each piece was sent: {times:?}\n{:?}\n{logs}",
         stats.served
     );
     let twice = times.iter().filter(|times| **times == 2).count();
-    assert!(twice <= LOST_PIECES_MAX, "{twice} pieces were sent twice: {times:?}\n{:?}", stats.served);
+    assert!(
+        twice <= LOST_PIECES_MAX,
+        "{twice} pieces were sent twice: {times:?}\n{:?}",
+        stats.served
+    );
 }
 
 /// Whoever was the home of a task: the others finish without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everybody_finishes_when_the_home_is_killed() {
-    let plan = Plan { agents: 4, layers: vec![24 * MIB], registry: at_rate(12 * MIB), ..Plan::default() };
+    let plan = Plan {
+        agents: 4,
+        layers: vec![24 * MIB],
+        registry: at_rate(12 * MIB),
+        ..Plan::default()
+    };
     let mut stage = Stage::start(plan).await;
     stage.make_home(0).await;
     let sent = || stage.sent(&stage.image.layers()[0]).body_bytes;
@@ -98,10 +141,15 @@ async fn everybody_finishes_when_the_home_is_killed() {
         sent()
     };
     let (sent, ()) = tokio::join!(kill, pull(&stage, [1, 2, 3]));
-    assert!(sent < 20 * MIB, "{sent} bytes sent: it was killed too late to matter");
+    assert!(
+        sent < 20 * MIB,
+        "{sent} bytes sent: it was killed too late to matter"
+    );
 }
 
 /// Pulls through several agents at once, each of which must succeed at the first attempt.
 async fn pull(stage: &Stage, agents: [usize; 3]) {
-    timeout(PULL_MAX, stage.pull(agents)).await.unwrap_or_else(|_| panic!("a pull hangs\n{}", stage.logs()));
+    timeout(PULL_MAX, stage.pull(agents))
+        .await
+        .unwrap_or_else(|_| panic!("a pull hangs\n{}", stage.logs()));
 }

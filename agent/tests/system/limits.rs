@@ -19,16 +19,28 @@ fn most(took: Duration) -> f64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_receives_and_sends_no_faster_than_it_may() {
     let overrides = json!({"limits": {"download": "4M", "upload": "4M"}});
-    let stage = Stage::start(Plan { layers: vec![LAYER], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        layers: vec![LAYER],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     let begin = Instant::now();
     stage.pull([0]).await;
     let took = begin.elapsed();
-    assert!(LAYER as f64 <= most(took) && took < Duration::from_secs(8), "from the registry in {took:?}");
+    assert!(
+        LAYER as f64 <= most(took) && took < Duration::from_secs(8),
+        "from the registry in {took:?}"
+    );
 
     let begin = Instant::now();
     stage.pull([1]).await;
     let took = begin.elapsed();
     let sent = metric(stage.agent(0), "darter_peer_sent_bytes_total").await;
-    assert!(sent > LAYER / 2 && sent as f64 <= most(took), "{sent} bytes to a peer in {took:?}\n{}", stage.logs());
+    assert!(
+        sent > LAYER / 2 && sent as f64 <= most(took),
+        "{sent} bytes to a peer in {took:?}\n{}",
+        stage.logs()
+    );
     assert!(took < Duration::from_secs(8), "{took:?}\n{}", stage.logs());
 }

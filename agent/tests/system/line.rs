@@ -23,23 +23,39 @@ struct Given {
 
 impl Given {
     async fn start() -> Self {
-        let plan = Plan { agents: 2, layers: vec![5 * MIB], piece_bytes: Some(PIECE_BYTES), ..Plan::default() };
+        let plan = Plan {
+            agents: 2,
+            layers: vec![5 * MIB],
+            piece_bytes: Some(PIECE_BYTES),
+            ..Plan::default()
+        };
         let stage = Stage::start(plan).await;
         let blob = stage.image.layers()[0].clone();
         stage.get(0, &blob).await;
         let member = Member::join(&stage, 0).await;
         let giver = member.at(stage.agent(0).addresses().peer);
-        Self { _stage: stage, member, giver, blob }
+        Self {
+            _stage: stage,
+            member,
+            giver,
+            blob,
+        }
     }
 
     /// A stream on which a turn was asked for.
     async fn line(&self) -> Stream {
-        self.member.line(self.giver, TaskId::blob(self.blob.digest())).await
+        self.member
+            .line(self.giver, TaskId::blob(self.blob.digest()))
+            .await
     }
 
     /// Whether a piece is given on a turn.
     async fn take(&self, piece: u32, ticket: u64) -> bool {
-        match self.member.piece(self.giver, TaskId::blob(self.blob.digest()), piece, ticket).await {
+        match self
+            .member
+            .piece(self.giver, TaskId::blob(self.blob.digest()), piece, ticket)
+            .await
+        {
             (PieceReply::Piece { length, .. }, mut stream) => {
                 let bytes = stream.receive_bytes(length as usize).await.unwrap();
                 let start = u64::from(piece) * PIECE_BYTES;

@@ -10,20 +10,37 @@ use crate::wait;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_journal_learns_how_much_a_line_weighs() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     stage.agent_mut(0).stop().await;
     let before = log(stage.agent(0)).len();
     let file = std::fs::metadata(stage.agent(0).log_file()).unwrap();
     let stream = format!("{}:{}", file.dev(), file.ino());
-    stage.restart(0, &[("JOURNAL_STREAM", &stream), ("DARTER_LOG", "Debug")], |_| {}).await;
+    stage
+        .restart(
+            0,
+            &[("JOURNAL_STREAM", &stream), ("DARTER_LOG", "Debug")],
+            |_| {},
+        )
+        .await;
     stage.ready().await;
     let log = log(stage.agent(0));
     let (plain, weighed) = log.split_at(before);
     assert!(!plain.contains("<6>"), "{plain}");
     let lines = || weighed.lines();
     let weights = ["<4> WARN ", "<6> INFO ", "<7>DEBUG "];
-    assert!(lines().all(|line| weights.iter().any(|weight| line.starts_with(weight))), "{weighed}");
-    assert!(lines().any(|line| line.starts_with("<6>") && line.contains("the agent runs")), "{weighed}");
+    assert!(
+        lines().all(|line| weights.iter().any(|weight| line.starts_with(weight))),
+        "{weighed}"
+    );
+    assert!(
+        lines().any(|line| line.starts_with("<6>") && line.contains("the agent runs")),
+        "{weighed}"
+    );
 }
 
 /// Row 111.
@@ -32,42 +49,78 @@ async fn the_log_goes_to_a_file_where_one_is_named() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("logs").join("darter.log");
     let overrides = json!({"log_file": file});
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     assert_eq!(log(stage.agent(0)), "");
     let said = std::fs::read_to_string(&file).unwrap();
-    assert!(said.contains(" INFO the agent runs name=") && !said.contains('\u{1b}'), "{said}");
+    assert!(
+        said.contains(" INFO the agent runs name=") && !said.contains('\u{1b}'),
+        "{said}"
+    );
 }
 
 /// Row 112: `grep 'downloading piece'` shows whether the swarm was used. One more line says it of the whole blob.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_piece_is_logged_with_its_source() {
     let overrides = json!({"log": "info,darter_exchange::pull=debug"});
-    let stage = Stage::start(Plan { layers: vec![2 * MIB], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        layers: vec![2 * MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     let layer = stage.image.layers()[0].digest().to_string();
     for (at, from) in [(0, "100 % from the registry"), (1, "100 % from 1 peer")] {
         stage.pull([at]).await;
         stage.settled().await;
         let line = wait::within(wait::PATIENCE, "the pull is told of", async || {
             let log = log(stage.agent(at));
-            log.lines().find(|line| line.contains(&layer) && line.contains(" from_registry=")).map(str::to_owned)
+            log.lines()
+                .find(|line| line.contains(&layer) && line.contains(" from_registry="))
+                .map(str::to_owned)
         })
         .await;
-        assert!(line.contains(" INFO ") && line.contains("demo/app 2.0 MiB in ") && line.contains(from), "{line}");
+        assert!(
+            line.contains(" INFO ") && line.contains("demo/app 2.0 MiB in ") && line.contains(from),
+            "{line}"
+        );
     }
     let sources = |at: usize| {
         let log = log(stage.agent(at));
-        let lines = log.lines().filter(|line| line.contains("downloading piece"));
-        let source =
-            |line: &str| line.split("peer=").nth(1)?.split_whitespace().next().map(|peer| peer.replace('"', ""));
-        lines.filter_map(source).collect::<std::collections::BTreeSet<_>>()
+        let lines = log
+            .lines()
+            .filter(|line| line.contains("downloading piece"));
+        let source = |line: &str| {
+            line.split("peer=")
+                .nth(1)?
+                .split_whitespace()
+                .next()
+                .map(|peer| peer.replace('"', ""))
+        };
+        lines
+            .filter_map(source)
+            .collect::<std::collections::BTreeSet<_>>()
     };
     assert_eq!(sources(0), ["registry".to_owned()].into());
-    assert_eq!(sources(1), [stage.agent(0).addresses().peer.to_string()].into());
+    assert_eq!(
+        sources(1),
+        [stage.agent(0).addresses().peer.to_string()].into()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hang_up_has_the_configuration_read_and_ends_nobody() {
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let agent = stage.agent(0);
     let process = agent.process_id();
     let told = async |what: &str| {
@@ -84,7 +137,10 @@ async fn a_hang_up_has_the_configuration_read_and_ends_nobody() {
     let good = std::fs::read(agent.config_file()).unwrap();
     std::fs::write(agent.config_file(), "verify: [never").unwrap();
     told("the agent goes on with the one that it started with").await;
-    wait::until("the problem is told", async || log(agent).contains("darter.yaml:1:")).await;
+    wait::until("the problem is told", async || {
+        log(agent).contains("darter.yaml:1:")
+    })
+    .await;
     std::fs::write(agent.config_file(), good).unwrap();
     stage.pull_all().await;
     assert_eq!(admin(agent, "/readyz").await.unwrap().0, 200);

@@ -19,42 +19,92 @@ const DROPPED_BYTES_MAX: u64 = 8 * MIB;
 /// Distribution's and Harbor's caches answer any range with the whole while they do not have the blob.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cold_cache_sends_a_layer_once_whatever_the_number_of_nodes() {
-    let registry = registry::Options { cold: true, ..at_rate(16 * MIB) };
-    let stage = Stage::start(Plan { agents: 3, layers: vec![32 * MIB], registry, ..Plan::default() }).await;
+    let registry = registry::Options {
+        cold: true,
+        ..at_rate(16 * MIB)
+    };
+    let stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![32 * MIB],
+        registry,
+        ..Plan::default()
+    })
+    .await;
     stage.pull_all().await;
     stage.settled().await;
     let sent = stage.sent(&stage.image.layers()[0]);
-    let whole = sent.served.iter().filter(|served| served.sent_bytes == 32 * MIB).count();
+    let whole = sent
+        .served
+        .iter()
+        .filter(|served| served.sent_bytes == 32 * MIB)
+        .count();
     assert_eq!(whole, 1, "{:?}\n{}", sent.served, stage.logs());
-    assert!(sent.gets <= 2 && sent.repeated_bytes() <= DROPPED_BYTES_MAX, "{:?}\n{}", sent.served, stage.logs());
+    assert!(
+        sent.gets <= 2 && sent.repeated_bytes() <= DROPPED_BYTES_MAX,
+        "{:?}\n{}",
+        sent.served,
+        stage.logs()
+    );
 }
 
 /// Nexus says nothing before it has the whole layer, and would fetch it for each who asks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_that_is_slow_to_answer_is_asked_once() {
     let blob_delay = Duration::from_secs(12);
-    let registry = registry::Options { blob_delay, ..registry::Options::default() };
-    let plan = Plan { agents: 3, layers: vec![4 * MIB], piece_bytes: Some(4 * MIB), registry, ..Plan::default() };
+    let registry = registry::Options {
+        blob_delay,
+        ..registry::Options::default()
+    };
+    let plan = Plan {
+        agents: 3,
+        layers: vec![4 * MIB],
+        piece_bytes: Some(4 * MIB),
+        registry,
+        ..Plan::default()
+    };
     let stage = Stage::start(plan).await;
     stage.pull_all().await;
     let sent = stage.sent(&stage.image.layers()[0]);
-    assert_eq!((sent.gets, sent.body_bytes), (1, 4 * MIB), "{}", stage.logs());
+    assert_eq!(
+        (sent.gets, sent.body_bytes),
+        (1, 4 * MIB),
+        "{}",
+        stage.logs()
+    );
 }
 
 /// The tokens of all nodes end while the layer is on its way: directly each response would come to its end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layer_is_not_cut_when_the_tokens_of_all_nodes_end() {
     let (credentials, token_life) = (Some(puller("right")), Some(Duration::from_secs(3)));
-    let registry = registry::Options { credentials, token_life, ..at_rate(4 * MIB) };
-    let plan = Plan { agents: 3, layers: vec![32 * MIB], piece_bytes: Some(MIB), registry, ..Plan::default() };
+    let registry = registry::Options {
+        credentials,
+        token_life,
+        ..at_rate(4 * MIB)
+    };
+    let plan = Plan {
+        agents: 3,
+        layers: vec![32 * MIB],
+        piece_bytes: Some(MIB),
+        registry,
+        ..Plan::default()
+    };
     let stage = Stage::start(plan).await;
     let layer = stage.image.layers()[0].clone();
     let pull = async |at: usize| {
         let way = stage.through(at);
         let bearer = wire::token(&way, "/token", &puller("right").authorization()).await;
         let headers = [("authorization", bearer.as_str())];
-        assert_eq!(wire::get(&way, &stage.manifest_path(), &headers).await.status, StatusCode::OK);
-        wire::get(&way, &stage.blob_path(&layer.digest()), &headers).await.end().await
+        assert_eq!(
+            wire::get(&way, &stage.manifest_path(), &headers)
+                .await
+                .status,
+            StatusCode::OK
+        );
+        wire::get(&way, &stage.blob_path(&layer.digest()), &headers)
+            .await
+            .end()
+            .await
     };
     for ended in join_all((0..3).map(pull)).await {
         assert!(
@@ -70,21 +120,38 @@ async fn a_layer_is_not_cut_when_the_tokens_of_all_nodes_end() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_of_two_bytes_costs_one_piece() {
     let piece = 256 * KIB;
-    let plan = Plan { agents: 2, layers: vec![32 * MIB], piece_bytes: Some(piece), ..Plan::default() };
+    let plan = Plan {
+        agents: 2,
+        layers: vec![32 * MIB],
+        piece_bytes: Some(piece),
+        ..Plan::default()
+    };
     let stage = Stage::start(plan).await;
     let layer = stage.image.layers()[0].clone();
     let path = stage.blob_path(&layer.digest());
-    for (range, start, pieces) in [("bytes=0-1", 0, 1), ("bytes=20000000-20000001", 20_000_000, 2)] {
+    for (range, start, pieces) in [
+        ("bytes=0-1", 0, 1),
+        ("bytes=20000000-20000001", 20_000_000, 2),
+    ] {
         let reply = wire::get(&stage.through(0), &path, &[("range", range)]).await;
         assert_eq!(reply.status, StatusCode::PARTIAL_CONTENT);
         assert!(reply.whole().await == layer.read(start..start + 2));
         stage.settled().await;
-        assert_eq!(stage.sent(&layer).body_bytes, pieces * piece, "{range}\n{}", stage.logs());
+        assert_eq!(
+            stage.sent(&layer).body_bytes,
+            pieces * piece,
+            "{range}\n{}",
+            stage.logs()
+        );
     }
     // Who wants the whole gets it, and what is here is not fetched again.
     stage.pull_all().await;
     stage.settled().await;
-    assert!(stage.sent(&layer).repeated_bytes() <= 2 * piece, "{:?}", stage.sent(&layer).served);
+    assert!(
+        stage.sent(&layer).repeated_bytes() <= 2 * piece,
+        "{:?}",
+        stage.sent(&layer).served
+    );
 }
 
 /// containerd 2 reads a layer in chunks, each by a request for all that follows, which it leaves when it has enough.
@@ -93,7 +160,13 @@ async fn a_layer_that_is_read_in_open_ranges_at_once_is_fetched_once() {
     const CHUNK: u64 = 4 * MIB;
     const PARALLEL: usize = 3;
     let registry = at_rate(16 * MIB);
-    let stage = Stage::start(Plan { agents: 2, layers: vec![32 * MIB], registry, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![32 * MIB],
+        registry,
+        ..Plan::default()
+    })
+    .await;
     let layer = stage.image.layers()[0].clone();
     let ns = stage.registry.address().to_string().replace(':', "%3A");
     let path = format!("{}?ns={ns}", stage.blob_path(&layer.digest()));
@@ -105,55 +178,103 @@ async fn a_layer_that_is_read_in_open_ranges_at_once_is_fetched_once() {
             ("range", &format!("bytes={start}-")),
         ];
         let mut reply = wire::get(way, &path, &headers).await;
-        assert_eq!((reply.status, reply.header("content-encoding")), (StatusCode::PARTIAL_CONTENT, ""));
-        assert_eq!(reply.header("content-length"), (layer.length() - start).to_string());
+        assert_eq!(
+            (reply.status, reply.header("content-encoding")),
+            (StatusCode::PARTIAL_CONTENT, "")
+        );
+        assert_eq!(
+            reply.header("content-length"),
+            (layer.length() - start).to_string()
+        );
         let (mut bytes, wanted) = (Vec::new(), CHUNK.min(layer.length() - start) as usize);
         while bytes.len() < wanted {
             bytes.extend(reply.next().await.expect("more bytes").expect("no break"));
         }
-        assert!(bytes[..wanted] == layer.read(start..start + wanted as u64)[..], "from {start}");
+        assert!(
+            bytes[..wanted] == layer.read(start..start + wanted as u64)[..],
+            "from {start}"
+        );
     };
     let pull = async |at: usize| {
         let way = stage.mirror(at);
         let manifest = wire::get(&way, &format!("{}?ns={ns}", stage.manifest_path()), &[]).await;
         assert_eq!(manifest.status, StatusCode::OK);
         let starts = (0..layer.length()).step_by(CHUNK as usize);
-        futures_util::stream::iter(starts).for_each_concurrent(PARALLEL, |start| chunk(&way, start)).await;
+        futures_util::stream::iter(starts)
+            .for_each_concurrent(PARALLEL, |start| chunk(&way, start))
+            .await;
     };
     join_all((0..2).map(pull)).await;
     stage.settled().await;
     let sent = stage.sent(&layer);
-    assert!(sent.repeated_bytes() <= DROPPED_BYTES_MAX, "{:?}\n{}", sent.served, stage.logs());
+    assert!(
+        sent.repeated_bytes() <= DROPPED_BYTES_MAX,
+        "{:?}\n{}",
+        sent.served,
+        stage.logs()
+    );
 }
 
 /// A registry with a certificate and storage without one is what many a small site has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_that_are_kept_elsewhere_come_from_there() {
     let image = Image::new("demo/app", "latest", &[8 * MIB], 1);
-    let storage = Registry::start(std::slice::from_ref(&image), registry::Options::default()).await.unwrap();
-    let options =
-        registry::Options { storage: Some(format!("http://{}", storage.address())), ..registry::Options::default() };
+    let storage = Registry::start(std::slice::from_ref(&image), registry::Options::default())
+        .await
+        .unwrap();
+    let options = registry::Options {
+        storage: Some(format!("http://{}", storage.address())),
+        ..registry::Options::default()
+    };
     // Agents connect to loopback only where it is named.
     for is_reached in [true, false] {
-        let overrides = if is_reached { json!({"registries": {"127.0.0.1": {}}}) } else { Value::Null };
-        let plan = Plan { agents: 2, registry: options.clone(), overrides, ..Plan::default() };
+        let overrides = if is_reached {
+            json!({"registries": {"127.0.0.1": {}}})
+        } else {
+            Value::Null
+        };
+        let plan = Plan {
+            agents: 2,
+            registry: options.clone(),
+            overrides,
+            ..Plan::default()
+        };
         let stage = Stage::start(plan).await;
         let layer = stage.image.layers()[0].clone();
         let before = storage.stats().blob_bytes();
         for at in 0..2 {
             let way = stage.through(at);
-            let unasked = wire::get(&way, &stage.blob_path(&layer.digest()), &[("range", "bytes=0-1")]).await;
-            assert_eq!(wire::get(&way, &stage.manifest_path(), &[]).await.status, StatusCode::OK);
+            let unasked = wire::get(
+                &way,
+                &stage.blob_path(&layer.digest()),
+                &[("range", "bytes=0-1")],
+            )
+            .await;
+            assert_eq!(
+                wire::get(&way, &stage.manifest_path(), &[]).await.status,
+                StatusCode::OK
+            );
             let reply = wire::get(&way, &stage.blob_path(&layer.digest()), &[]).await;
             let expected = if is_reached {
                 (StatusCode::PARTIAL_CONTENT, StatusCode::OK)
             } else {
-                (StatusCode::TEMPORARY_REDIRECT, StatusCode::TEMPORARY_REDIRECT)
+                (
+                    StatusCode::TEMPORARY_REDIRECT,
+                    StatusCode::TEMPORARY_REDIRECT,
+                )
             };
             assert_eq!((unasked.status, reply.status), expected, "{}", stage.logs());
             assert!(!is_reached || reply.whole().await == layer.read(0..layer.length()));
         }
         let sent = storage.stats().blob_bytes() - before;
-        assert!(sent <= if is_reached { layer.length() * 3 / 2 } else { 0 }, "{sent} bytes\n{}", stage.logs());
+        assert!(
+            sent <= if is_reached {
+                layer.length() * 3 / 2
+            } else {
+                0
+            },
+            "{sent} bytes\n{}",
+            stage.logs()
+        );
     }
 }

@@ -18,8 +18,9 @@ use darter_swarm::tags::TagId;
 use darter_swarm::wire::{Call, Offer, Open, PieceReply, Reply, SessionFrame, TurnReply};
 use darter_tools::demo::image::Blob;
 use darter_tracker::{
-    Added, Bitmap, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, PieceRange, PullPieceRequest,
-    PullPieceResponse, RegisterRequest, Role, ServiceDownRequest, TaskId, Tracker as _,
+    Added, Bitmap, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, PieceRange,
+    PullPieceRequest, PullPieceResponse, RegisterRequest, Role, ServiceDownRequest, TaskId,
+    Tracker as _,
 };
 use darter_transport::{Incoming, Mode, NetError, Peer, Stream, Transport};
 use serde::de::DeserializeOwned;
@@ -37,7 +38,9 @@ const CLUSTER: &str = "demo";
 /// The keys of the stage's cluster.
 pub(crate) fn keys(stage: &Stage) -> ClusterKeys {
     let secret = std::fs::read_to_string(stage.cluster.directory().join("secret")).unwrap();
-    let secret = base64::engine::general_purpose::STANDARD.decode(secret.trim()).unwrap();
+    let secret = base64::engine::general_purpose::STANDARD
+        .decode(secret.trim())
+        .unwrap();
     ClusterKeys::new(CLUSTER, &[secret]).unwrap()
 }
 
@@ -60,17 +63,30 @@ pub(crate) struct Member {
 
 impl Member {
     /// Begins to look for other members at `seeds`.
-    pub(crate) fn start(keys: ClusterKeys, host: IpAddr, mode: Mode, seeds: BTreeSet<SocketAddr>) -> Self {
+    pub(crate) fn start(
+        keys: ClusterKeys,
+        host: IpAddr,
+        mode: Mode,
+        seeds: BTreeSet<SocketAddr>,
+    ) -> Self {
         let keys = Arc::new(keys);
         let key = Arc::new(NodeKey::new(&keys, &rand::random(), 1).unwrap());
         let metrics = Arc::new(Metrics::default());
         let any = SocketAddr::new(host, 0);
         let transport = Transport::bind(any, mode, keys.clone(), &key, metrics.clone()).unwrap();
         let peer_port = transport.local_addr().port();
-        let settings =
-            Settings { listen: any, advertise: host, advertise_found: false, peer_port, role: Role::Node, zone: 0 };
+        let settings = Settings {
+            listen: any,
+            advertise: host,
+            advertise_found: false,
+            peer_port,
+            role: Role::Node,
+            zone: 0,
+        };
         let (sender, seeds) = watch::channel(seeds);
-        let gossip = Arc::new(Gossip::start(&settings, keys.clone(), key.clone(), seeds, metrics.clone()).unwrap());
+        let gossip = Arc::new(
+            Gossip::start(&settings, keys.clone(), key.clone(), seeds, metrics.clone()).unwrap(),
+        );
         let cache = tempfile::tempdir().unwrap();
         let settings = store::Settings {
             dir: cache.path().join("cache"),
@@ -89,19 +105,40 @@ impl Member {
         let peers = Some((transport.clone(), gossip.roster()));
         let tracker = GossipTracker::new(key.id(), home.clone(), peers, metrics.clone());
         let (id, _seeds, _cache) = (key.id(), sender, cache);
-        Self { id, transport, keys, key, gossip, home, store, metrics, tracker, home_loop, _seeds, _cache }
+        Self {
+            id,
+            transport,
+            keys,
+            key,
+            gossip,
+            home,
+            store,
+            metrics,
+            tracker,
+            home_loop,
+            _seeds,
+            _cache,
+        }
     }
 
     /// Joins the stage's agents; `others` more members than the agents are there already.
     pub(crate) async fn join(stage: &Stage, others: u64) -> Self {
-        let running = stage.agents().iter().filter(|agent| agent.process_id().is_some());
-        let seeds = running.clone().map(|agent| agent.addresses().gossip).collect();
+        let running = stage
+            .agents()
+            .iter()
+            .filter(|agent| agent.process_id().is_some());
+        let seeds = running
+            .clone()
+            .map(|agent| agent.addresses().gossip)
+            .collect();
         // Over QUIC agents are known by the port that they come from.
         let member = Self::start(keys(stage), stage.subnet.registry(), Mode::Quic, seeds);
         let count = running.clone().count() as u64 + others + 1;
         for agent in running {
-            wait::until("the agents count the new member", async || metric(agent, "darter_members").await == count)
-                .await;
+            wait::until("the agents count the new member", async || {
+                metric(agent, "darter_members").await == count
+            })
+            .await;
         }
         member.meets(count - 1).await;
         member
@@ -111,7 +148,12 @@ impl Member {
     pub(crate) async fn meets(&self, others: u64) {
         let mut roster = self.gossip.roster();
         let met = roster.wait_for(|roster| roster.members.len() as u64 == others);
-        assert!(tokio::time::timeout(wait::PATIENCE, met).await.is_ok_and(|met| met.is_ok()), "it knows all of them");
+        assert!(
+            tokio::time::timeout(wait::PATIENCE, met)
+                .await
+                .is_ok_and(|met| met.is_ok()),
+            "it knows all of them"
+        );
     }
 
     /// Another hand on the same homes.
@@ -139,14 +181,22 @@ impl Member {
     pub(crate) fn at(&self, addr: SocketAddr) -> Peer {
         let roster = self.gossip.roster();
         let roster = roster.borrow();
-        let id = roster.members.values().find(|member| member.peer == addr).expect("a member").id;
+        let id = roster
+            .members
+            .values()
+            .find(|member| member.peer == addr)
+            .expect("a member")
+            .id;
         Peer { id, addr }
     }
 
     /// Waits until gossip has told that a member has left.
     pub(crate) async fn sees_leave(&self, id: NodeId) {
         let mut roster = self.gossip.roster();
-        roster.wait_for(|roster| !roster.members.contains_key(&id)).await.unwrap();
+        roster
+            .wait_for(|roster| !roster.members.contains_key(&id))
+            .await
+            .unwrap();
     }
 
     /// Whether it is the home of a tag.
@@ -158,15 +208,30 @@ impl Member {
     pub(crate) async fn register(&self, task: TaskId, geometry: Geometry, whole: bool) {
         let have = whole.then(|| Bitmap::full(geometry.pieces()));
         let home = self.tracker.homes(&task)[0];
-        self.tracker.register(home, RegisterRequest::new(task, Some(geometry), have)).await.unwrap();
+        self.tracker
+            .register(home, RegisterRequest::new(task, Some(geometry), have))
+            .await
+            .unwrap();
     }
 
     /// Asks the home for a lease or sources of all pieces.
     pub(crate) async fn pull_piece(&self, task: TaskId, geometry: Geometry) -> PullPieceResponse {
-        let lacking = vec![PieceRange { first: PieceIndex(0), count: geometry.pieces() }];
-        let request =
-            PullPieceRequest { task, have: None, lacking, urgent: None, can_fetch: true, registry: Added::default() };
-        self.tracker.pull_piece(self.tracker.homes(&task)[0], request).await.unwrap()
+        let lacking = vec![PieceRange {
+            first: PieceIndex(0),
+            count: geometry.pieces(),
+        }];
+        let request = PullPieceRequest {
+            task,
+            have: None,
+            lacking,
+            urgent: None,
+            can_fetch: true,
+            registry: Added::default(),
+        };
+        self.tracker
+            .pull_piece(self.tracker.homes(&task)[0], request)
+            .await
+            .unwrap()
     }
 
     /// Whether the home sends somebody who wants all of a blob, and has just come, to `node`.
@@ -176,7 +241,10 @@ impl Member {
             PullPieceResponse::Pieces(sources) => sources.iter().any(|source| source.node == node),
             _ => false,
         };
-        self.tracker.service_down(self.tracker.homes(&task)[0], ServiceDownRequest { task }).await.unwrap();
+        self.tracker
+            .service_down(self.tracker.homes(&task)[0], ServiceDownRequest { task })
+            .await
+            .unwrap();
         named
     }
 
@@ -193,14 +261,32 @@ impl Member {
     }
 
     /// Asks for a piece on a turn. The bytes follow the reply.
-    pub(crate) async fn piece(&self, peer: Peer, task: TaskId, piece: u32, ticket: u64) -> (PieceReply, Stream) {
+    pub(crate) async fn piece(
+        &self,
+        peer: Peer,
+        task: TaskId,
+        piece: u32,
+        ticket: u64,
+    ) -> (PieceReply, Stream) {
         let mut stream = self.transport.open_bulk(peer).await.unwrap();
-        stream.send_last(&Open::Piece { task, piece: PieceIndex(piece), ticket }).await.unwrap();
+        stream
+            .send_last(&Open::Piece {
+                task,
+                piece: PieceIndex(piece),
+                ticket,
+            })
+            .await
+            .unwrap();
         (hear(&mut stream).await.unwrap(), stream)
     }
 
     /// Takes a piece as an agent would, one frame after the other; what is wrong with the frames fails the test.
-    pub(crate) async fn take(&self, from: SocketAddr, task: TaskId, piece: u32) -> Option<(PieceProof, Bytes)> {
+    pub(crate) async fn take(
+        &self,
+        from: SocketAddr,
+        task: TaskId,
+        piece: u32,
+    ) -> Option<(PieceProof, Bytes)> {
         let peer = self.at(from);
         // The turn ends with its line.
         let mut line = self.line(peer, task).await;
@@ -224,7 +310,10 @@ impl Member {
 
 /// What the other side says next; `None` where it has ended the stream.
 pub(crate) async fn hear<T: DeserializeOwned>(stream: &mut Stream) -> Option<T> {
-    tokio::time::timeout(wait::PATIENCE, stream.receive()).await.expect("an answer").unwrap()
+    tokio::time::timeout(wait::PATIENCE, stream.receive())
+        .await
+        .expect("an answer")
+        .unwrap()
 }
 
 /// The next turn on a line; `None` where the task is not held.
@@ -269,7 +358,13 @@ impl Liar {
         geometry: Geometry,
     ) -> (Arc<Self>, AbortOnDropHandle<()>) {
         let member = Arc::new(member);
-        let liar = Arc::new(Self { member: member.clone(), manner, blob, geometry, asked: Mutex::default() });
+        let liar = Arc::new(Self {
+            member: member.clone(),
+            manner,
+            blob,
+            geometry,
+            asked: Mutex::default(),
+        });
         let serving = liar.clone();
         let serves = member.serve(move |_, incoming| {
             let liar = serving.clone();
@@ -284,25 +379,52 @@ impl Liar {
     }
 
     async fn serve(&self, incoming: Incoming) -> Result<(), NetError> {
-        let Incoming { peer, remote, mut stream } = incoming;
+        let Incoming {
+            peer,
+            remote,
+            mut stream,
+        } = incoming;
         match stream.receive::<Open>().await? {
             // As a member of an earlier version does.
             None | Some(Open::Command(_) | Open::Introduce) => {}
-            Some(Open::Call(call)) => stream.send(&self.member.home.call(peer, call).await).await?,
+            Some(Open::Call(call)) => {
+                stream
+                    .send(&self.member.home.call(peer, call).await)
+                    .await?
+            }
             Some(Open::Session(Offer { task, .. })) => {
                 let have = Some(Bitmap::full(self.geometry.pieces()));
-                let ours = Offer { task, geometry: Some(self.geometry), have, home: None };
+                let ours = Offer {
+                    task,
+                    geometry: Some(self.geometry),
+                    have,
+                    home: None,
+                };
                 let (mut sender, mut receiver) = stream.split();
                 sender.send(&SessionFrame::Offer(ours)).await?;
-                while receiver.receive::<SessionFrame>().await?.is_some_and(|frame| frame != SessionFrame::Finished) {}
+                while receiver
+                    .receive::<SessionFrame>()
+                    .await?
+                    .is_some_and(|frame| frame != SessionFrame::Finished)
+                {}
             }
             Some(Open::Ask { .. }) => {
                 // It is everybody's turn at once.
-                stream.send(&TurnReply::Turn { ticket: 0, rather: Added::default() }).await?;
+                stream
+                    .send(&TurnReply::Turn {
+                        ticket: 0,
+                        rather: Added::default(),
+                    })
+                    .await?;
                 stream.receive::<TurnReply>().await?;
             }
             Some(Open::Piece { task, piece, .. }) => {
-                self.asked.lock().unwrap().entry(remote).or_default().push(piece);
+                self.asked
+                    .lock()
+                    .unwrap()
+                    .entry(remote)
+                    .or_default()
+                    .push(piece);
                 let start = self.geometry.offset(piece);
                 let length = self.geometry.piece_length(piece);
                 let right = self.blob.read(start..start + u64::from(length));
@@ -312,7 +434,10 @@ impl Liar {
                     Manner::SignsWrongBytes => PieceDigest::of(&wrong),
                     Manner::WrongBytes | Manner::BreaksOff => PieceDigest::of(&right),
                 };
-                let proof = self.member.key.sign_piece(&task, &self.geometry, piece, digest);
+                let proof = self
+                    .member
+                    .key
+                    .sign_piece(&task, &self.geometry, piece, digest);
                 stream.send(&PieceReply::Piece { proof, length }).await?;
                 if self.manner == Manner::BreaksOff {
                     wrong = right[..length as usize / 2].to_vec();

@@ -13,21 +13,38 @@ use crate::wire::{self, Way};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_default_settings_an_open_image_is_had_by_its_tag_from_the_others() {
     for by_digest in [false, true] {
-        let stage = Stage::start(Plan { agents: 3, layers: vec![2 * MIB], ..Plan::default() }).await;
+        let stage = Stage::start(Plan {
+            agents: 3,
+            layers: vec![2 * MIB],
+            ..Plan::default()
+        })
+        .await;
         let ways = [0, 1, 2].map(|at| stage.through(at));
         let layer = stage.image.layers()[0].clone();
         let (tag, blob) = (stage.manifest_path(), stage.blob_path(&layer.digest()));
-        let exact = format!("/v2/{}/manifests/{}", stage.image.repository(), stage.image.manifest_digest());
+        let exact = format!(
+            "/v2/{}/manifests/{}",
+            stage.image.repository(),
+            stage.image.manifest_digest()
+        );
         let first = if by_digest {
-            assert_eq!(wire::send(&ways[0], Method::HEAD, &tag, &[]).await.status, StatusCode::OK);
+            assert_eq!(
+                wire::send(&ways[0], Method::HEAD, &tag, &[]).await.status,
+                StatusCode::OK
+            );
             &exact
         } else {
             &tag
         };
         assert!(wire::get(&ways[0], first, &[]).await.whole().await == stage.image.manifest()[..]);
-        assert!(wire::get(&ways[0], &blob, &[]).await.whole().await == layer.read(0..layer.length()));
+        assert!(
+            wire::get(&ways[0], &blob, &[]).await.whole().await == layer.read(0..layer.length())
+        );
         // Homes are told while the client goes on.
-        wait::until("the image is known", async || stage.settled().await.manifests > 0).await;
+        wait::until("the image is known", async || {
+            stage.settled().await.manifests > 0
+        })
+        .await;
         stage.registry.stop().await;
         for at in [1, 2] {
             // A client that brings a password could come without it.
@@ -44,7 +61,10 @@ async fn with_default_settings_an_open_image_is_had_by_its_tag_from_the_others()
                 let answer = wire::get(&ways[at], path, with).await;
                 assert!(answer.whole().await == stage.image.manifest()[..]);
             }
-            assert!(wire::get(&ways[at], &blob, with).await.whole().await == layer.read(0..layer.length()));
+            assert!(
+                wire::get(&ways[at], &blob, with).await.whole().await
+                    == layer.read(0..layer.length())
+            );
         }
         let other = wire::get(&ways[1], &tag.replace("latest", "other"), &[]).await;
         assert_eq!(other.status, StatusCode::SERVICE_UNAVAILABLE);
@@ -65,26 +85,42 @@ async fn get(way: &Way, path: &str, credentials: &str) -> (String, StatusCode, B
 async fn who_was_let_in_before_is_asked_and_served() {
     let credentials = puller("right").authorization();
     let overrides = json!({"tag_ttl": "1h", "registry_mirror": {"remote": "https://{registry}"}});
-    let plan = Plan { agents: 1, layers: vec![2 * MIB], registry: private(), overrides, ..Plan::default() };
+    let plan = Plan {
+        agents: 1,
+        layers: vec![2 * MIB],
+        registry: private(),
+        overrides,
+        ..Plan::default()
+    };
     let stage = Stage::start(plan).await;
     let ways = [stage.through(0), stage.mirror(0)];
     let layer = stage.image.layers()[0].clone();
     let paths = [stage.manifest_path(), stage.blob_path(&layer.digest())];
     let mut before = Vec::new();
     for way in &ways {
-        assert_eq!(wire::get(way, "/v2/", &[]).await.status, StatusCode::UNAUTHORIZED);
+        assert_eq!(
+            wire::get(way, "/v2/", &[]).await.status,
+            StatusCode::UNAUTHORIZED
+        );
         for path in &paths {
             before.push(get(way, path, &credentials).await);
         }
     }
-    assert!(before.iter().all(|(_, status, _)| *status == StatusCode::OK));
+    assert!(
+        before
+            .iter()
+            .all(|(_, status, _)| *status == StatusCode::OK)
+    );
     assert!(before[1].2 == layer.read(0..layer.length()));
 
     stage.registry.stop().await;
     let mut after = Vec::new();
     for way in &ways {
         // Some clients ask for nothing else before this is answered.
-        assert_eq!(wire::get(way, "/v2/", &[]).await.status, StatusCode::UNAUTHORIZED);
+        assert_eq!(
+            wire::get(way, "/v2/", &[]).await.status,
+            StatusCode::UNAUTHORIZED
+        );
         for path in &paths {
             after.push(get(way, path, &credentials).await);
             let stranger = wire::get(way, path, &[("authorization", "Basic eDp5")]).await;
@@ -96,11 +132,26 @@ async fn who_was_let_in_before_is_asked_and_served() {
     let digest = stage.image.manifest_digest().to_string();
     let by_digest = format!("/v2/{}/manifests/{digest}", stage.image.repository());
     for way in &ways {
-        assert_eq!(wire::send(way, Method::HEAD, &by_digest, &[]).await.status, StatusCode::UNAUTHORIZED);
-        let told = wire::send(way, Method::HEAD, &by_digest, &[("authorization", &credentials)]).await;
-        let described =
-            ["docker-content-digest", "content-length", "content-type"].map(|name| told.header(name).to_owned());
+        assert_eq!(
+            wire::send(way, Method::HEAD, &by_digest, &[]).await.status,
+            StatusCode::UNAUTHORIZED
+        );
+        let told = wire::send(
+            way,
+            Method::HEAD,
+            &by_digest,
+            &[("authorization", &credentials)],
+        )
+        .await;
+        let described = ["docker-content-digest", "content-length", "content-type"]
+            .map(|name| told.header(name).to_owned());
         let length = stage.image.manifest().len().to_string();
-        assert_eq!((told.status, described), (StatusCode::OK, [digest.clone(), length, MANIFEST_TYPE.to_owned()]));
+        assert_eq!(
+            (told.status, described),
+            (
+                StatusCode::OK,
+                [digest.clone(), length, MANIFEST_TYPE.to_owned()]
+            )
+        );
     }
 }

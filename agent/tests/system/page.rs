@@ -26,7 +26,12 @@ const PICTURES: &str = "DARTER_PICTURES";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_is_for_this_host_and_loads_nothing_from_elsewhere() {
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let admin = stage.admin_port(0);
     // From the page on, whatever a file names is there.
     let mut files = vec!["/".to_owned()];
@@ -34,9 +39,16 @@ async fn the_page_is_for_this_host_and_loads_nothing_from_elsewhere() {
     while let Some(path) = files.get(at).cloned() {
         let reply = wire::get(&admin, &path, &[]).await;
         assert_eq!(reply.status, StatusCode::OK, "{path}");
-        assert!(reply.header("content-security-policy").starts_with("default-src 'none'; script-src 'self';"));
+        assert!(
+            reply
+                .header("content-security-policy")
+                .starts_with("default-src 'none'; script-src 'self';")
+        );
         let text = String::from_utf8(reply.whole().await.to_vec()).unwrap();
-        assert!(!text.contains("https://") && !text.contains("style=") && !text.contains("innerHTML"), "{path}");
+        assert!(
+            !text.contains("https://") && !text.contains("style=") && !text.contains("innerHTML"),
+            "{path}"
+        );
         let quoted = text.split('"').skip(1).step_by(2);
         let named = quoted.filter_map(|name| match name.strip_prefix("./") {
             Some(module) => Some(format!("/page/{module}")),
@@ -51,7 +63,10 @@ async fn the_page_is_for_this_host_and_loads_nothing_from_elsewhere() {
     }
     assert!(files.len() > 5, "{files:?}");
     for path in ["/", EVENTS] {
-        assert_eq!(wire::send(&admin, Method::POST, path, &[]).await.status, StatusCode::METHOD_NOT_ALLOWED);
+        assert_eq!(
+            wire::send(&admin, Method::POST, path, &[]).await.status,
+            StatusCode::METHOD_NOT_ALLOWED
+        );
     }
 }
 
@@ -61,15 +76,36 @@ async fn a_page_that_gave_this_host_its_name_reads_nothing() {
     let overrides = json!({
         "registry_mirror": {"remote": "https://{registry}"}, "node": {"host_names": ["mirror.example.org"]},
     });
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     let (admin, mirror) = (stage.admin_port(0), stage.mirror(0));
     let manifest = stage.manifest_path();
-    let paths = ["/", EVENTS, "/api/v1/tasks?cluster=true", "/api/v1/members", "/env", "/metrics", "/preheats/1"];
-    for (way, path) in paths.map(|path| (&admin, path)).into_iter().chain([(&mirror, &*manifest), (&mirror, "/v2/")]) {
+    let paths = [
+        "/",
+        EVENTS,
+        "/api/v1/tasks?cluster=true",
+        "/api/v1/members",
+        "/env",
+        "/metrics",
+        "/preheats/1",
+    ];
+    for (way, path) in paths
+        .map(|path| (&admin, path))
+        .into_iter()
+        .chain([(&mirror, &*manifest), (&mirror, "/v2/")])
+    {
         let reply = wire::get(way, path, &[("host", "rebound.example:15003")]).await;
         assert_eq!(reply.status, StatusCode::FORBIDDEN, "{path}");
         let says = String::from_utf8(reply.whole().await.to_vec()).unwrap();
-        assert!(says.contains("node.host_names") && says.len() < 200, "{path}: {says}");
+        assert!(
+            says.contains("node.host_names") && says.len() < 200,
+            "{path}: {says}"
+        );
         for host in ["localhost:15003", "127.0.0.1", "mirror.example.org:15003"] {
             let reply = wire::get(way, path, &[("host", host)]).await;
             assert_ne!(reply.status, StatusCode::FORBIDDEN, "{path} as {host}");
@@ -95,22 +131,40 @@ async fn told(events: &mut Reply, subject: &str, wanted: impl Fn(&Value) -> bool
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_is_told_which_piece_came_from_where() {
-    let stage = Stage::start(Plan { agents: 2, layers: vec![5 * MIB], ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![5 * MIB],
+        ..Plan::default()
+    })
+    .await;
     let admin = [0, 1].map(|at| stage.admin_port(at));
     let mut events = wire::get(&admin[1], EVENTS, &[]).await;
     assert_eq!(events.header("content-type"), "text/event-stream");
     let members = told(&mut events, "members", |_| true).await;
-    assert_eq!((&members["all"], members["shown"].as_array().unwrap().len()), (&json!(2), 2));
+    assert_eq!(
+        (&members["all"], members["shown"].as_array().unwrap().len()),
+        (&json!(2), 2)
+    );
     let layer = stage.image.layers()[0].digest().to_string();
     for (at, letter) in [(0, 'r'), (1, 'm')] {
         stage.pull([at]).await;
         let mut events = wire::get(&admin[at], EVENTS, &[]).await;
-        let of_layer = |ended: &Value| ended.as_array().unwrap().iter().find(|pull| pull["task"] == layer).cloned();
+        let of_layer = |ended: &Value| {
+            ended
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|pull| pull["task"] == layer)
+                .cloned()
+        };
         let ended = told(&mut events, "ended", |ended| of_layer(ended).is_some()).await;
         let pull = of_layer(&ended).unwrap();
         let map = pull["holders"][0]["map"].as_str().unwrap();
         assert_eq!(map.len() as u64, pull["pieces"].as_u64().unwrap());
-        assert!(map.chars().all(|piece| piece == letter), "agent {at}: {map}");
+        assert!(
+            map.chars().all(|piece| piece == letter),
+            "agent {at}: {map}"
+        );
     }
     // There is room for others when some have gone.
     let mut pages = vec![events];
@@ -122,7 +176,10 @@ async fn a_page_is_told_which_piece_came_from_where() {
     })
     .await;
     drop(pages);
-    wait::until("a seat is free", async || wire::get(&admin[1], EVENTS, &[]).await.status == StatusCode::OK).await;
+    wait::until("a seat is free", async || {
+        wire::get(&admin[1], EVENTS, &[]).await.status == StatusCode::OK
+    })
+    .await;
 }
 
 /// How many pixels of the maps have the colours that the style sheet has by some names.
@@ -148,21 +205,35 @@ const OVER: &str = "
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn maps_fill_during_a_cold_pull_and_a_killed_agent_is_marked() {
-    let Some(browser) = Browser::open().await else { return };
-    let plan = Plan { agents: 5, layers: vec![31 * MIB, 17 * MIB], registry: at_rate(4 * MIB), ..Plan::default() };
+    let Some(browser) = Browser::open().await else {
+        return;
+    };
+    let plan = Plan {
+        agents: 5,
+        layers: vec![31 * MIB, 17 * MIB],
+        registry: at_rate(4 * MIB),
+        ..Plan::default()
+    };
     let mut stage = Stage::start(plan).await;
     browser.become_screen(1280, 900, "dark").await;
-    browser.go(&format!("http://{}/", stage.agent(0).addresses().admin)).await;
+    browser
+        .go(&format!("http://{}/", stage.agent(0).addresses().admin))
+        .await;
     wait::until("the page is told", async || {
-        let counts = browser.run("return document.getElementById('counts').textContent").await;
+        let counts = browser
+            .run("return document.getElementById('counts').textContent")
+            .await;
         counts == "5 agents here"
     })
     .await;
     let watch = async {
         // Members, registry and what is missing, all on one map with a row for each agent.
         let half = wait::within(wait::PATIENCE, "the map is partly filled", async || {
-            let pixels: BTreeMap<String, u64> = serde_json::from_value(browser.run(PIXELS).await).unwrap();
-            let rows = browser.run("return document.querySelector('.rows')?.children.length ?? 0").await;
+            let pixels: BTreeMap<String, u64> =
+                serde_json::from_value(browser.run(PIXELS).await).unwrap();
+            let rows = browser
+                .run("return document.querySelector('.rows')?.children.length ?? 0")
+                .await;
             (pixels.values().all(|count| *count > 2000) && rows == 5).then_some(pixels)
         })
         .await;
@@ -171,24 +242,36 @@ async fn maps_fill_during_a_cold_pull_and_a_killed_agent_is_marked() {
     };
     let (half, ()) = join(watch, stage.pull_all()).await;
     wait::until("the map is full", async || {
-        let pixels: BTreeMap<String, u64> = serde_json::from_value(browser.run(PIXELS).await).unwrap();
-        pixels["members"] + pixels["registry"] > half["members"] + half["registry"] && browser.run(OVER).await == true
+        let pixels: BTreeMap<String, u64> =
+            serde_json::from_value(browser.run(PIXELS).await).unwrap();
+        pixels["members"] + pixels["registry"] > half["members"] + half["registry"]
+            && browser.run(OVER).await == true
     })
     .await;
 
     stage.agent_mut(4).kill().await;
     let killed = Instant::now();
     wait::within(MARKED_WITHIN, "the killed agent is marked", async || {
-        let said = browser.run("return document.getElementById('amiss').textContent").await;
-        said.as_str().unwrap().contains("agent-5 does not answer").then_some(())
+        let said = browser
+            .run("return document.getElementById('amiss').textContent")
+            .await;
+        said.as_str()
+            .unwrap()
+            .contains("agent-5 does not answer")
+            .then_some(())
     })
     .await;
-    println!("marked {:.1} s after it was killed", killed.elapsed().as_secs_f64());
+    println!(
+        "marked {:.1} s after it was killed",
+        killed.elapsed().as_secs_f64()
+    );
     pictures(&browser, "killed").await;
 
     stage.agent_mut(0).stop().await;
     wait::until("the page says that the agent was stopped", async || {
-        let said = browser.run("return document.getElementById('stale').textContent").await;
+        let said = browser
+            .run("return document.getElementById('stale').textContent")
+            .await;
         said.as_str().unwrap().starts_with("The agent was stopped.")
     })
     .await;
@@ -211,18 +294,39 @@ const BUSY_MAX: f64 = 4.0;
 async fn busy(browser: &Browser) -> f64 {
     let metrics = browser.command("Performance.getMetrics", json!({})).await;
     let metrics = metrics["metrics"].as_array().unwrap();
-    metrics.iter().find(|metric| metric["name"] == "TaskDuration").unwrap()["value"].as_f64().unwrap()
+    metrics
+        .iter()
+        .find(|metric| metric["name"] == "TaskDuration")
+        .unwrap()["value"]
+        .as_f64()
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_hundred_members_and_fifty_pulls_move_smoothly() {
-    let Some(browser) = Browser::open().await else { return };
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let Some(browser) = Browser::open().await else {
+        return;
+    };
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     browser.become_screen(1280, 900, "dark").await;
-    browser.command("Page.addScriptToEvaluateOnNewDocument", json!({"source": FEED})).await;
-    browser.go(&format!("http://{}/", stage.agent(0).addresses().admin)).await;
+    browser
+        .command(
+            "Page.addScriptToEvaluateOnNewDocument",
+            json!({"source": FEED}),
+        )
+        .await;
+    browser
+        .go(&format!("http://{}/", stage.agent(0).addresses().admin))
+        .await;
     // Counted as time of the processor, since other work on the machine takes frames from any page.
-    browser.command("Performance.enable", json!({"timeDomain": "threadTicks"})).await;
+    browser
+        .command("Performance.enable", json!({"timeDomain": "threadTicks"}))
+        .await;
     let before = busy(&browser).await;
     let frames = browser.wait_for(include_str!("page/crowd.js")).await;
     let busy = busy(&browser).await - before;
@@ -240,7 +344,9 @@ const DRAWN: &str = "
 
 /// Keeps what is to be seen on a phone and on a desk, by day and by night, for people to look at.
 async fn pictures(browser: &Browser, name: &str) {
-    let Some(directory) = std::env::var_os(PICTURES).map(PathBuf::from) else { return };
+    let Some(directory) = std::env::var_os(PICTURES).map(PathBuf::from) else {
+        return;
+    };
     for (width, height) in [(1280, 900), (390, 844)] {
         for colours in ["light", "dark"] {
             browser.become_screen(width, height, colours).await;

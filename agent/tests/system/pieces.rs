@@ -9,7 +9,12 @@ use crate::stage::{KIB, MIB, Plan, Stage, pieces};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_gets_each_piece_with_its_proof_and_nothing_else() {
-    let plan = Plan { agents: 1, layers: vec![3 * MIB + 77], piece_bytes: Some(512 * KIB), ..Plan::default() };
+    let plan = Plan {
+        agents: 1,
+        layers: vec![3 * MIB + 77],
+        piece_bytes: Some(512 * KIB),
+        ..Plan::default()
+    };
     let stage = Stage::start(plan).await;
     stage.pull([0]).await;
     let sent = stage.settled().await.blob_bytes();
@@ -26,13 +31,26 @@ async fn a_peer_gets_each_piece_with_its_proof_and_nothing_else() {
         let (proof, bytes) = peer.take(from, task, at).await.unwrap();
         assert!(bytes == blob.read(cut[at as usize].clone()), "piece {at}");
         assert_eq!(proof.digest, PieceDigest::of(&bytes), "piece {at}");
-        assert!(verify_piece(&keys, &task, &geometry, PieceIndex(at), &proof).is_ok(), "piece {at}");
+        assert!(
+            verify_piece(&keys, &task, &geometry, PieceIndex(at), &proof).is_ok(),
+            "piece {at}"
+        );
         // The proof is of this piece alone.
-        assert!(verify_piece(&keys, &task, &geometry, PieceIndex((at + 1) % 7), &proof).is_err(), "piece {at}");
+        assert!(
+            verify_piece(&keys, &task, &geometry, PieceIndex((at + 1) % 7), &proof).is_err(),
+            "piece {at}"
+        );
     }
     let unknown = TaskId::blob(Digest::Sha256([7; 32]));
     for (task, piece) in [(unknown, 0), (task, 7), (task, u32::MAX)] {
-        assert!(peer.take(from, task, piece).await.is_none(), "piece {piece} of {task}");
+        assert!(
+            peer.take(from, task, piece).await.is_none(),
+            "piece {piece} of {task}"
+        );
     }
-    assert_eq!(stage.settled().await.blob_bytes(), sent, "nothing of that asked the registry");
+    assert_eq!(
+        stage.settled().await.blob_bytes(),
+        sent,
+        "nothing of that asked the registry"
+    );
 }

@@ -18,7 +18,12 @@ pub(crate) type Open = BTreeSet<(&'static str, SocketAddr)>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_configured_ports_are_open() {
-    let mut stage = Stage::start(Plan { agents: 2, layers: vec![6 * MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![6 * MIB],
+        ..Plan::default()
+    })
+    .await;
     // Having talked to peers, registry and clients changes nothing.
     for pulled in [false, true] {
         if pulled {
@@ -26,23 +31,46 @@ async fn only_the_configured_ports_are_open() {
         }
         for agent in stage.agents() {
             let own = agent.addresses();
-            let configured: Open =
-                [("tcp", own.proxy), ("udp", own.peer), ("tcp", own.peer), ("udp", own.gossip), ("tcp", own.admin)]
-                    .into();
-            assert_eq!(listening(agent.process_id().unwrap()), configured, "{}, pulled: {pulled}", agent.name());
+            let configured: Open = [
+                ("tcp", own.proxy),
+                ("udp", own.peer),
+                ("tcp", own.peer),
+                ("udp", own.gossip),
+                ("tcp", own.admin),
+            ]
+            .into();
+            assert_eq!(
+                listening(agent.process_id().unwrap()),
+                configured,
+                "{}, pulled: {pulled}",
+                agent.name()
+            );
         }
     }
     // Peers that use QUIC alone do not listen for TCP. Without a secret there are none to listen for: see `alone`.
     let own = *stage.agent(0).addresses();
-    stage.restart(0, &[], |config| config["peer"]["transport"] = json!("quic")).await;
+    stage
+        .restart(0, &[], |config| config["peer"]["transport"] = json!("quic"))
+        .await;
     is_ready(stage.agent(0)).await;
-    let configured: Open = [("tcp", own.proxy), ("udp", own.peer), ("udp", own.gossip), ("tcp", own.admin)].into();
+    let configured: Open = [
+        ("tcp", own.proxy),
+        ("udp", own.peer),
+        ("udp", own.gossip),
+        ("tcp", own.admin),
+    ]
+    .into();
     assert_eq!(listening(stage.agent(0).process_id().unwrap()), configured);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_proxy_is_reached_where_it_listens_and_nowhere_else() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let blob = stage.image.layers()[0].clone();
     let path = stage.blob_path(&blob.digest());
     let others = other_addresses();
@@ -74,7 +102,11 @@ async fn the_proxy_is_reached_where_it_listens_and_nowhere_else() {
                 assert!(gets(*ip).await == blob.read(0..blob.length()), "{ip}");
             } else {
                 let refused = TcpStream::connect((*ip, port)).await.unwrap_err();
-                assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{ip}: {refused}");
+                assert_eq!(
+                    refused.kind(),
+                    ErrorKind::ConnectionRefused,
+                    "{ip}: {refused}"
+                );
             }
         }
     }
@@ -87,12 +119,18 @@ fn other_addresses() -> Vec<IpAddr> {
         socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
         Ok(socket.local_addr()?.ip())
     });
-    std::iter::once(Ipv4Addr::new(127, 0, 0, 2).into()).chain(outward).collect()
+    std::iter::once(Ipv4Addr::new(127, 0, 0, 2).into())
+        .chain(outward)
+        .collect()
 }
 
 /// A port that is free at all addresses, for now.
 fn free_port() -> u16 {
-    std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap().local_addr().unwrap().port()
+    std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
 }
 
 /// Where a process takes connections or datagrams.
@@ -100,23 +138,43 @@ pub(crate) fn listening(process: u32) -> Open {
     let descriptors = std::fs::read_dir(format!("/proc/{process}/fd")).unwrap();
     let inodes: BTreeSet<String> = descriptors
         .filter_map(|descriptor| std::fs::read_link(descriptor.ok()?.path()).ok())
-        .filter_map(|link| Some(link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned()))
+        .filter_map(|link| {
+            Some(
+                link.to_str()?
+                    .strip_prefix("socket:[")?
+                    .strip_suffix(']')?
+                    .to_owned(),
+            )
+        })
         .collect();
-    let tables = [("tcp", "tcp"), ("tcp", "tcp6"), ("udp", "udp"), ("udp", "udp6")];
+    let tables = [
+        ("tcp", "tcp"),
+        ("tcp", "tcp6"),
+        ("udp", "udp"),
+        ("udp", "udp6"),
+    ];
     let sockets = tables.into_iter().flat_map(|(protocol, table)| {
         // A kernel without IPv6 has no such table.
-        let text = std::fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
-        text.lines().skip(1).filter_map(socket).map(|socket| (protocol, socket)).collect::<Vec<_>>()
+        let text =
+            std::fs::read_to_string(format!("/proc/{process}/net/{table}")).unwrap_or_default();
+        text.lines()
+            .skip(1)
+            .filter_map(socket)
+            .map(|socket| (protocol, socket))
+            .collect::<Vec<_>>()
     });
-    let by_inode: BTreeMap<String, (&'static str, Socket)> =
-        sockets.map(|(protocol, socket)| (socket.inode.clone(), (protocol, socket))).collect();
+    let by_inode: BTreeMap<String, (&'static str, Socket)> = sockets
+        .map(|(protocol, socket)| (socket.inode.clone(), (protocol, socket)))
+        .collect();
     let own = inodes.iter().filter_map(|inode| by_inode.get(inode));
     // Any UDP socket takes datagrams, as long as it is connected to nobody.
     let takes = own.filter(|(protocol, socket)| match *protocol {
         "tcp" => socket.state == LISTEN,
         _ => socket.remote_port == 0,
     });
-    takes.map(|(protocol, socket)| (*protocol, socket.local)).collect()
+    takes
+        .map(|(protocol, socket)| (*protocol, socket.local))
+        .collect()
 }
 
 /// A line of the kernel's tables.
@@ -141,7 +199,13 @@ fn socket(line: &str) -> Option<Socket> {
 /// Addresses are printed as the integers that they are in memory, in network order, four bytes at a time.
 fn address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
-    let word = |at: usize| Some(u32::from_str_radix(ip.get(8 * at..8 * at + 8)?, 16).ok()?.to_ne_bytes());
+    let word = |at: usize| {
+        Some(
+            u32::from_str_radix(ip.get(8 * at..8 * at + 8)?, 16)
+                .ok()?
+                .to_ne_bytes(),
+        )
+    };
     let ip: IpAddr = if ip.len() == 8 {
         Ipv4Addr::from(word(0)?).into()
     } else {
@@ -155,12 +219,27 @@ fn address(text: &str) -> Option<SocketAddr> {
 /// So that the tests above look at the right place.
 #[test]
 fn sockets_of_this_process_are_found() {
-    let (tcp, udp) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let (tcp, udp) = (
+        std::net::TcpListener::bind("127.0.0.1:0").unwrap(),
+        UdpSocket::bind("127.0.0.1:0").unwrap(),
+    );
     let found = listening(std::process::id());
-    assert!(found.contains(&("tcp", tcp.local_addr().unwrap())), "{found:?}");
-    assert!(found.contains(&("udp", udp.local_addr().unwrap())), "{found:?}");
+    assert!(
+        found.contains(&("tcp", tcp.local_addr().unwrap())),
+        "{found:?}"
+    );
+    assert!(
+        found.contains(&("udp", udp.local_addr().unwrap())),
+        "{found:?}"
+    );
     let client = std::net::TcpStream::connect(tcp.local_addr().unwrap()).unwrap();
     assert!(!listening(std::process::id()).contains(&("tcp", client.local_addr().unwrap())));
-    assert_eq!(address("0100007F:FDE9"), Some("127.0.0.1:65001".parse().unwrap()));
-    assert_eq!(address("00000000000000000000000001000000:1F42"), Some("[::1]:8002".parse().unwrap()));
+    assert_eq!(
+        address("0100007F:FDE9"),
+        Some("127.0.0.1:65001".parse().unwrap())
+    );
+    assert_eq!(
+        address("00000000000000000000000001000000:1F42"),
+        Some("[::1]:8002".parse().unwrap())
+    );
 }

@@ -10,12 +10,23 @@ use crate::wait;
 use crate::wire;
 
 /// As Harbor's client sends it.
-async fn call(stage: &Stage, method: Method, path: &str, body: Option<&Value>) -> (StatusCode, Value) {
-    let headers = [("accept", "application/json"), ("content-type", "application/json")];
+async fn call(
+    stage: &Stage,
+    method: Method,
+    path: &str,
+    body: Option<&Value>,
+) -> (StatusCode, Value) {
+    let headers = [
+        ("accept", "application/json"),
+        ("content-type", "application/json"),
+    ];
     let body = body.map(ToString::to_string).unwrap_or_default();
     let reply = wire::send_body(&stage.admin_port(0), method, path, &headers, body.into()).await;
     let status = reply.status;
-    (status, serde_json::from_slice(&reply.whole().await).expect("JSON, whatever the status"))
+    (
+        status,
+        serde_json::from_slice(&reply.whole().await).expect("JSON, whatever the status"),
+    )
 }
 
 async fn ended(stage: &Stage, id: &str) -> Value {
@@ -35,72 +46,142 @@ async fn pull(stage: &Stage, at: usize, authorization: &str) {
     let way = stage.through(at);
     let token = wire::token(&way, "/token", authorization).await;
     for blob in stage.image.blobs() {
-        let reply = wire::get(&way, &stage.blob_path(&blob.digest()), &[("authorization", &token)]).await;
+        let reply = wire::get(
+            &way,
+            &stage.blob_path(&blob.digest()),
+            &[("authorization", &token)],
+        )
+        .await;
         assert_eq!(reply.status, StatusCode::OK);
-        assert!(reply.whole().await == blob.read(0..blob.length()), "{}", stage.logs());
+        assert!(
+            reply.whole().await == blob.read(0..blob.length()),
+            "{}",
+            stage.logs()
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn harbor_has_an_image_fetched_before_anybody_pulls_it() {
     let authorization = puller("right").authorization();
-    let registry = Options { token_life: Some(std::time::Duration::from_secs(300)), ..private() };
-    let stage = Stage::start(Plan { layers: vec![4 * MIB, 2 * MIB], registry, ..Plan::default() }).await;
+    let registry = Options {
+        token_life: Some(std::time::Duration::from_secs(300)),
+        ..private()
+    };
+    let stage = Stage::start(Plan {
+        layers: vec![4 * MIB, 2 * MIB],
+        registry,
+        ..Plan::default()
+    })
+    .await;
     let (repository, tag) = (stage.image.repository(), stage.image.tag());
-    let url = format!("https://{}{}", stage.registry.address(), stage.manifest_path());
+    let url = format!(
+        "https://{}{}",
+        stage.registry.address(),
+        stage.manifest_path()
+    );
     let image = json!({
         "type": "image", "url": url, "headers": {"Authorization": authorization},
         "image": repository, "tag": tag, "digest": "",
     });
 
-    assert_eq!(call(&stage, Method::GET, "/_ping", None).await.0, StatusCode::OK);
+    assert_eq!(
+        call(&stage, Method::GET, "/_ping", None).await.0,
+        StatusCode::OK
+    );
     let (status, started) = call(&stage, Method::POST, "/preheats", Some(&image)).await;
     assert_eq!(status, StatusCode::CREATED, "{started}");
     let id = started["ID"].as_str().unwrap().to_owned();
     let shown = ended(&stage, &id).await;
-    assert_eq!((&shown["status"], &shown["errorMsg"], &shown["ID"]), (&json!("SUCCESS"), &json!(""), &json!(id)));
-    assert!(shown["startTime"].is_string() && shown["finishTime"].is_string(), "{shown}");
-    assert_eq!((&shown["bytes"], &shown["done"]), (&json!(stage.image.blob_bytes()), &shown["bytes"]));
+    assert_eq!(
+        (&shown["status"], &shown["errorMsg"], &shown["ID"]),
+        (&json!("SUCCESS"), &json!(""), &json!(id))
+    );
+    assert!(
+        shown["startTime"].is_string() && shown["finishTime"].is_string(),
+        "{shown}"
+    );
+    assert_eq!(
+        (&shown["bytes"], &shown["done"]),
+        (&json!(stage.image.blob_bytes()), &shown["bytes"])
+    );
 
     let (status, again) = call(&stage, Method::POST, "/preheats", Some(&image)).await;
-    assert_eq!((status, &again["ID"]), (StatusCode::ALREADY_REPORTED, &json!(id)));
+    assert_eq!(
+        (status, &again["ID"]),
+        (StatusCode::ALREADY_REPORTED, &json!(id))
+    );
     let before = stage.settled().await.blob_bytes();
     assert_eq!(before, stage.image.blob_bytes());
     for at in 0..2 {
         pull(&stage, at, &authorization).await;
     }
-    assert_eq!(stage.settled().await.blob_bytes(), before, "nothing more left the registry\n{}", stage.logs());
+    assert_eq!(
+        stage.settled().await.blob_bytes(),
+        before,
+        "nothing more left the registry\n{}",
+        stage.logs()
+    );
 
-    assert_eq!(call(&stage, Method::DELETE, &format!("/preheats/{id}"), None).await, (StatusCode::OK, json!(true)));
-    assert_eq!(call(&stage, Method::GET, &format!("/preheats/{id}"), None).await.0, StatusCode::NOT_FOUND);
+    assert_eq!(
+        call(&stage, Method::DELETE, &format!("/preheats/{id}"), None).await,
+        (StatusCode::OK, json!(true))
+    );
+    assert_eq!(
+        call(&stage, Method::GET, &format!("/preheats/{id}"), None)
+            .await
+            .0,
+        StatusCode::NOT_FOUND
+    );
     for (wrong, says) in [
         (json!({"type": "cnai", "url": url}), "unknown variant"),
         (json!({"type": "image", "url": "https://a/b"}), "manifest"),
         (json!({"type": "file", "url": "ftp://a/b"}), "http"),
-        (json!({"type": "image", "url": url, "platform": "linux"}), "platform"),
+        (
+            json!({"type": "image", "url": url, "platform": "linux"}),
+            "platform",
+        ),
     ] {
         let (status, answer) = call(&stage, Method::POST, "/preheats", Some(&wrong)).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{answer}");
-        assert!(answer["message"].as_str().unwrap().contains(says), "{answer}");
+        assert!(
+            answer["message"].as_str().unwrap().contains(says),
+            "{answer}"
+        );
     }
     // Without credentials the registry's own no is the reason.
     let image = json!({"type": "image", "url": format!("{url}x"), "headers": {}});
     let (_, started) = call(&stage, Method::POST, "/preheats", Some(&image)).await;
     let shown = ended(&stage, started["ID"].as_str().unwrap()).await;
     assert_eq!(shown["status"], "FAILED", "{shown}");
-    assert!(shown["errorMsg"].as_str().unwrap().contains("401"), "{shown}");
+    assert!(
+        shown["errorMsg"].as_str().unwrap().contains("401"),
+        "{shown}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_is_put_on_all_nodes_and_taken_off_them() {
-    let stage = Stage::start(Plan { agents: 4, layers: vec![8 * MIB, 2 * MIB], ..Plan::default() }).await;
-    let image = format!("{}/{}:{}", stage.registry.address(), stage.image.repository(), stage.image.tag());
+    let stage = Stage::start(Plan {
+        agents: 4,
+        layers: vec![8 * MIB, 2 * MIB],
+        ..Plan::default()
+    })
+    .await;
+    let image = format!(
+        "{}/{}:{}",
+        stage.registry.address(),
+        stage.image.repository(),
+        stage.image.tag()
+    );
     let run = async |nodes: &str| run(stage.agent(0), &["preheat", "--nodes", nodes, &image]).await;
     let held = async |blob: &Blob| {
         let path = format!("/api/v1/tasks/{}", blob.digest());
         let mut held = 0;
         for at in 0..stage.agents().len() {
-            held += usize::from(wire::get(&stage.admin_port(at), &path, &[]).await.status == StatusCode::OK);
+            held += usize::from(
+                wire::get(&stage.admin_port(at), &path, &[]).await.status == StatusCode::OK,
+            );
         }
         held
     };
@@ -108,38 +189,79 @@ async fn an_image_is_put_on_all_nodes_and_taken_off_them() {
     for (nodes, expected) in [("2", 2), ("all", 4)] {
         let output = run(nodes).await;
         let said = String::from_utf8(output.stdout).unwrap();
-        assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-        assert!(said.contains(&format!("in the cache of {expected} nodes")), "{said}");
+        assert!(
+            output.status.success(),
+            "{said}{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        assert!(
+            said.contains(&format!("in the cache of {expected} nodes")),
+            "{said}"
+        );
         assert_eq!(held(&layer).await, expected);
     }
     let sent = stage.settled().await.blob_bytes();
-    assert_eq!(sent, stage.image.blob_bytes(), "one copy left the registry\n{}", stage.logs());
+    assert_eq!(
+        sent,
+        stage.image.blob_bytes(),
+        "one copy left the registry\n{}",
+        stage.logs()
+    );
     stage.pull_all().await;
     assert_eq!(stage.settled().await.blob_bytes(), sent);
     let output = run("zone=nowhere").await;
-    assert!(String::from_utf8(output.stdout).unwrap().contains("in the agent's cache"));
+    assert!(
+        String::from_utf8(output.stdout)
+            .unwrap()
+            .contains("in the agent's cache")
+    );
     assert_eq!(run("some").await.status.code(), Some(2));
 
     let path = format!("/api/v1/tasks/{}?cluster=true", layer.digest());
     let remove = async || {
         let reply = wire::send(&stage.admin_port(1), Method::DELETE, &path, &[]).await;
-        (reply.status, String::from_utf8(reply.whole().await.to_vec()).unwrap())
+        (
+            reply.status,
+            String::from_utf8(reply.whole().await.to_vec()).unwrap(),
+        )
     };
     // Clients that have just ended may hold it for a moment longer.
-    wait::until("all have removed it", async || remove().await.0 != StatusCode::CONFLICT).await;
-    assert_eq!((held(&layer).await, remove().await.0), (0, StatusCode::NOT_FOUND));
+    wait::until("all have removed it", async || {
+        remove().await.0 != StatusCode::CONFLICT
+    })
+    .await;
+    assert_eq!(
+        (held(&layer).await, remove().await.0),
+        (0, StatusCode::NOT_FOUND)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_person_has_an_image_fetched_with_a_command() {
-    let stage = Stage::start(Plan { layers: vec![2 * MIB], ..Plan::default() }).await;
-    let image = format!("{}/{}:{}", stage.registry.address(), stage.image.repository(), stage.image.tag());
+    let stage = Stage::start(Plan {
+        layers: vec![2 * MIB],
+        ..Plan::default()
+    })
+    .await;
+    let image = format!(
+        "{}/{}:{}",
+        stage.registry.address(),
+        stage.image.repository(),
+        stage.image.tag()
+    );
     let output = run(stage.agent(0), &["preheat", &image]).await;
     let said = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success() && said.contains("is in the agent's cache: 2."), "{said}{:?}", output.stderr);
+    assert!(
+        output.status.success() && said.contains("is in the agent's cache: 2."),
+        "{said}{:?}",
+        output.stderr
+    );
     let before = stage.settled().await.blob_bytes();
     stage.pull([1]).await;
     assert_eq!(stage.settled().await.blob_bytes(), before);
     let output = run(stage.agent(0), &["preheat", &format!("{image}x")]).await;
-    assert!(output.status.code() == Some(1) && String::from_utf8_lossy(&output.stderr).contains("404"), "{output:?}");
+    assert!(
+        output.status.code() == Some(1) && String::from_utf8_lossy(&output.stderr).contains("404"),
+        "{output:?}"
+    );
 }

@@ -9,16 +9,30 @@ use crate::wire;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_byte_without_the_registrys_leave() {
     let overrides = json!({"registry_mirror": {"remote": "https://{registry}"}});
-    let plan = Plan { agents: 2, layers: vec![MIB + 1, 6 * MIB], registry: private(), overrides, ..Plan::default() };
+    let plan = Plan {
+        agents: 2,
+        layers: vec![MIB + 1, 6 * MIB],
+        registry: private(),
+        overrides,
+        ..Plan::default()
+    };
     let stage = Stage::start(plan).await;
     stage.pull_all().await;
     let before = stage.settled().await;
     let blob = stage.image.layers()[1].clone();
     let path = stage.blob_path(&blob.digest());
-    let (right, wrong) = (puller("right").authorization(), puller("wrong").authorization());
+    let (right, wrong) = (
+        puller("right").authorization(),
+        puller("wrong").authorization(),
+    );
     let given = stage.sum("darter_client_sent_bytes_total").await;
 
-    let ways = [(0, stage.through(0)), (1, stage.through(1)), (0, stage.mirror(0)), (1, stage.mirror(1))];
+    let ways = [
+        (0, stage.through(0)),
+        (1, stage.through(1)),
+        (0, stage.mirror(0)),
+        (1, stage.mirror(1)),
+    ];
     for (at, way) in &ways {
         for refused in [&[][..], &[("authorization", wrong.as_str())]] {
             for range in [None, Some("bytes=0-99"), Some("bytes=6291455-")] {
@@ -26,20 +40,35 @@ async fn no_byte_without_the_registrys_leave() {
                 headers.extend(range.map(|range| ("range", range)));
                 let reply = wire::get(way, &path, &headers).await;
                 assert_eq!(reply.status, StatusCode::UNAUTHORIZED, "{at} {headers:?}");
-                assert!(reply.header("www-authenticate").starts_with("Basic "), "{at} {:?}", reply.headers);
+                assert!(
+                    reply.header("www-authenticate").starts_with("Basic "),
+                    "{at} {:?}",
+                    reply.headers
+                );
                 let ended = reply.end().await;
-                assert!(ended.bytes.len() < 1000 && !contains(&blob.read(0..100), &ended.bytes), "{at} {headers:?}");
+                assert!(
+                    ended.bytes.len() < 1000 && !contains(&blob.read(0..100), &ended.bytes),
+                    "{at} {headers:?}"
+                );
             }
             let head = wire::send(way, Method::HEAD, &path, refused).await;
             assert_eq!(head.status, StatusCode::UNAUTHORIZED);
-            assert!(head.header("www-authenticate").starts_with("Basic "), "{:?}", head.headers);
+            assert!(
+                head.header("www-authenticate").starts_with("Basic "),
+                "{:?}",
+                head.headers
+            );
             // The manifest is the registry's to give.
             let manifest = wire::get(way, &stage.manifest_path(), refused).await;
             assert_eq!(manifest.status, StatusCode::UNAUTHORIZED);
             assert!(manifest.header("www-authenticate").starts_with("Basic "));
         }
     }
-    assert_eq!(stage.sum("darter_client_sent_bytes_total").await, given, "blob bytes were given away");
+    assert_eq!(
+        stage.sum("darter_client_sent_bytes_total").await,
+        given,
+        "blob bytes were given away"
+    );
 
     // Whom the registry lets in gets them, from the cache.
     for (at, way) in &ways {
@@ -51,15 +80,28 @@ async fn no_byte_without_the_registrys_leave() {
         assert_eq!(part.status, StatusCode::PARTIAL_CONTENT);
         assert!(part.whole().await == blob.read(100_000..2_000_001), "{at}");
         let head = wire::send(way, Method::HEAD, &path, &allowed).await;
-        assert_eq!((head.status, head.header("content-length")), (StatusCode::OK, "6291456"));
+        assert_eq!(
+            (head.status, head.header("content-length")),
+            (StatusCode::OK, "6291456")
+        );
     }
-    assert_eq!(stage.settled().await.blob_bytes(), before.blob_bytes(), "all that came out of the caches");
+    assert_eq!(
+        stage.settled().await.blob_bytes(),
+        before.blob_bytes(),
+        "all that came out of the caches"
+    );
 }
 
 /// A yes is for one repository and one credential.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_one_client_may_have_says_nothing_about_the_next() {
-    let stage = Stage::start(Plan { agents: 1, layers: vec![2 * MIB], registry: private(), ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![2 * MIB],
+        registry: private(),
+        ..Plan::default()
+    })
+    .await;
     stage.pull([0]).await;
     let digest = stage.image.layers()[0].digest();
     let right = puller("right").authorization();
@@ -67,12 +109,21 @@ async fn what_one_client_may_have_says_nothing_about_the_next() {
     let elsewhere = format!("/v2/another/place/blobs/{digest}");
     let direct = wire::get(&stage.direct(), &elsewhere, &[("authorization", &right)]).await;
     let through = wire::get(&stage.through(0), &elsewhere, &[("authorization", &right)]).await;
-    assert_eq!((through.status, direct.status), (StatusCode::NOT_FOUND, StatusCode::NOT_FOUND));
+    assert_eq!(
+        (through.status, direct.status),
+        (StatusCode::NOT_FOUND, StatusCode::NOT_FOUND)
+    );
     // Two clients that ask at the same time are two questions.
     let path = stage.blob_path(&digest);
     let (way, allowed) = (stage.through(0), [("authorization", right.as_str())]);
-    let (yes, no) = tokio::join!(wire::get(&way, &path, &allowed), wire::get(&way, &path, &[]));
-    assert_eq!((yes.status, no.status), (StatusCode::OK, StatusCode::UNAUTHORIZED));
+    let (yes, no) = tokio::join!(
+        wire::get(&way, &path, &allowed),
+        wire::get(&way, &path, &[])
+    );
+    assert_eq!(
+        (yes.status, no.status),
+        (StatusCode::OK, StatusCode::UNAUTHORIZED)
+    );
     // Credentials are for the registry: they are in no log.
     let log = log(stage.agent(0));
     let secret = right.strip_prefix("Basic ").unwrap();

@@ -9,23 +9,49 @@ use crate::wire;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_environments_proxy_leads_to_the_registry_and_not_to_members() {
     let overrides = json!({"registry_mirror": {"remote": "http://registry.example.org"}});
-    let plan = Plan { layers: vec![4 * MIB], tls: false, overrides, ..Plan::default() };
+    let plan = Plan {
+        layers: vec![4 * MIB],
+        tls: false,
+        overrides,
+        ..Plan::default()
+    };
     let mut stage = Stage::start_unready(plan).await;
     // It answers whatever host it is asked for, so it is the proxy as well. Nobody resolves the name.
     let proxy = format!("http://{}", stage.registry.address());
     for at in 0..2 {
         // The line for clients, where it does not belong.
         let itself = format!("http://{}", stage.agent(at).addresses().proxy);
-        stage.restart(at, &[("http_proxy", &proxy), ("https_proxy", &itself), ("no_proxy", "")], |_| {}).await;
+        stage
+            .restart(
+                at,
+                &[
+                    ("http_proxy", &proxy),
+                    ("https_proxy", &itself),
+                    ("no_proxy", ""),
+                ],
+                |_| {},
+            )
+            .await;
     }
     stage.ready().await;
     let blob = stage.image.layers()[0].clone();
     for (at, agent) in stage.agents().iter().enumerate() {
         let reply = wire::get(&stage.mirror(at), &stage.blob_path(&blob.digest()), &[]).await;
         assert_eq!(reply.status, StatusCode::OK, "{}", agent.log_tail());
-        assert!(reply.whole().await == blob.read(0..blob.length()), "{}", agent.name());
-        assert!(log(agent).contains("it is this agent itself"), "{}", agent.log_tail());
+        assert!(
+            reply.whole().await == blob.read(0..blob.length()),
+            "{}",
+            agent.name()
+        );
+        assert!(
+            log(agent).contains("it is this agent itself"),
+            "{}",
+            agent.log_tail()
+        );
     }
     let sent = stage.settled().await.blob_bytes();
-    assert!(sent < 2 * blob.length(), "the second agent had something from the first: {sent}");
+    assert!(
+        sent < 2 * blob.length(),
+        "the second agent had something from the first: {sent}"
+    );
 }

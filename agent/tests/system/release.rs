@@ -27,7 +27,11 @@ fn root() -> PathBuf {
 /// What a program prints that cannot fail.
 fn output(command: &mut Command) -> String {
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -39,21 +43,42 @@ fn darter() -> Command {
 fn the_program_names_its_commit() {
     let said = output(darter().arg("version"));
     assert_eq!(output(darter().arg("--version")), said);
-    let commit =
-        said.trim_end().strip_prefix(&format!("darter {VERSION} (")).unwrap().split_once(") commit ").unwrap().1;
+    let commit = said
+        .trim_end()
+        .strip_prefix(&format!("darter {VERSION} ("))
+        .unwrap()
+        .split_once(") commit ")
+        .unwrap()
+        .1;
     // Sources from an archive have no repository.
     if root().join(".git").exists() {
-        let head = output(Command::new("git").current_dir(root()).args(["rev-parse", "HEAD"]));
-        assert!(head.starts_with(commit) && commit.len() == 12, "{said} is not of {head}");
+        let head = output(
+            Command::new("git")
+                .current_dir(root())
+                .args(["rev-parse", "HEAD"]),
+        );
+        assert!(
+            head.starts_with(commit) && commit.len() == 12,
+            "{said} is not of {head}"
+        );
     }
 }
 
 #[test]
 fn shells_and_man_are_told_of_every_command() {
-    let (bash, manual) = (output(darter().args(["completion", "bash"])), output(darter().arg("manual")));
-    for command in Args::command().get_subcommands().map(clap::Command::get_name) {
+    let (bash, manual) = (
+        output(darter().args(["completion", "bash"])),
+        output(darter().arg("manual")),
+    );
+    for command in Args::command()
+        .get_subcommands()
+        .map(clap::Command::get_name)
+    {
         assert!(bash.contains(&format!("darter,{command})")), "{command}");
-        assert!(manual.contains(&format!(".TH darter-{command} 1")), "{command}");
+        assert!(
+            manual.contains(&format!(".TH darter-{command} 1")),
+            "{command}"
+        );
     }
 }
 
@@ -67,15 +92,27 @@ fn whatever_is_installed_has_the_programs_version() {
         }
     }
     let chart = documents(&root().join("deploy/chart/Chart.yaml")).remove(0);
-    assert_eq!((chart["version"].as_str(), chart["appVersion"].as_str()), (Some(VERSION), Some(VERSION)));
+    assert_eq!(
+        (chart["version"].as_str(), chart["appVersion"].as_str()),
+        (Some(VERSION), Some(VERSION))
+    );
     for (file, named) in [
-        ("deploy/image/Dockerfile", format!("org.opencontainers.image.version={VERSION} ")),
-        ("deploy/image/Dockerfile", "org.opencontainers.image.revision=$DARTER_COMMIT".to_owned()),
+        (
+            "deploy/image/Dockerfile",
+            format!("org.opencontainers.image.version={VERSION} "),
+        ),
+        (
+            "deploy/image/Dockerfile",
+            "org.opencontainers.image.revision=$DARTER_COMMIT".to_owned(),
+        ),
         ("deploy/image/README.md", format!("darter:{VERSION} ")),
         ("deploy/kustomize/README.md", format!("newTag: {VERSION}}}")),
         ("docs/install.md", format!("darter_{VERSION}_amd64.deb")),
     ] {
-        assert!(text(&root().join(file)).contains(&named), "{file} has no {named}");
+        assert!(
+            text(&root().join(file)).contains(&named),
+            "{file} has no {named}"
+        );
     }
 }
 
@@ -84,7 +121,10 @@ fn whatever_is_installed_has_the_programs_version() {
 fn the_image_does_what_released_manifests_ask_for() {
     let folder = root().join("agent/tests/system/release");
     let mut prepared = 0;
-    for workload in RELEASED.iter().flat_map(|file| documents(&folder.join(file))) {
+    for workload in RELEASED
+        .iter()
+        .flat_map(|file| documents(&folder.join(file)))
+    {
         let pod = &workload["spec"]["template"]["spec"];
         for container in pod["initContainers"].as_array().into_iter().flatten() {
             prepare(container);
@@ -93,7 +133,10 @@ fn the_image_does_what_released_manifests_ask_for() {
         for container in pod["containers"].as_array().unwrap() {
             assert!(container["command"].is_null(), "the image's own program");
             let args = strings(container, "args");
-            assert!(Args::try_parse_from(["darter"].iter().chain(&args)).is_ok(), "darter {args:?}");
+            assert!(
+                Args::try_parse_from(["darter"].iter().chain(&args)).is_ok(),
+                "darter {args:?}"
+            );
         }
     }
     assert_eq!(prepared, 2);
@@ -106,17 +149,29 @@ fn prepare(container: &Value) {
     fs::create_dir(&cache).unwrap();
     let us = fs::metadata(&cache).unwrap();
     // Only root can give something away.
-    let (uid, gid) = if us.uid() == 0 { (USER, USER) } else { (us.uid(), us.gid()) };
+    let (uid, gid) = if us.uid() == 0 {
+        (USER, USER)
+    } else {
+        (us.uid(), us.gid())
+    };
     let entry = strings(container, "command");
     let name = entry.first().copied().unwrap_or("darter");
     if name != "darter" {
         let link = format!("ln -s darter /image/usr/bin/{name} ");
-        assert!(text(&root().join("deploy/image/Dockerfile")).contains(&link), "the image has no {name}");
+        assert!(
+            text(&root().join("deploy/image/Dockerfile")).contains(&link),
+            "the image has no {name}"
+        );
     }
     let called = top.path().join(name);
     symlink(program(), &called).unwrap();
     let mut run = command(&called).into_std();
-    for word in entry.iter().skip(1).copied().chain(strings(container, "args")) {
+    for word in entry
+        .iter()
+        .skip(1)
+        .copied()
+        .chain(strings(container, "args"))
+    {
         run.arg(match word {
             "65532" => uid.to_string(),
             "65532:65532" => format!("{uid}:{gid}"),
@@ -126,5 +181,9 @@ fn prepare(container: &Value) {
     }
     output(&mut run);
     let now = fs::metadata(&cache).unwrap();
-    assert_eq!((now.uid(), now.gid(), now.permissions().mode() & 0o7777), (uid, gid, 0o700), "{run:?}");
+    assert_eq!(
+        (now.uid(), now.gid(), now.permissions().mode() & 0o7777),
+        (uid, gid, 0o700),
+        "{run:?}"
+    );
 }

@@ -28,7 +28,13 @@ const RATE: u64 = 24 * MIB;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn twenty_kills_cost_a_piece_per_open_layer_each() {
     let (registry, piece_bytes) = (at_rate(RATE), Some(PIECE_BYTES));
-    let plan = Plan { agents: 1, layers: LAYERS.to_vec(), registry, piece_bytes, ..Plan::default() };
+    let plan = Plan {
+        agents: 1,
+        layers: LAYERS.to_vec(),
+        registry,
+        piece_bytes,
+        ..Plan::default()
+    };
     let mut stage = Stage::start(plan).await;
     let seed = rand::rng().random();
     let mut rng = StdRng::seed_from_u64(seed);
@@ -40,10 +46,19 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
         let before = stage.registry.stats();
         // What is sent again now was lost when the agent was killed the last time, with these layers open.
         let agent = stage.agent(0);
-        let open = stage.image.blobs().filter(|blob| !published(agent, &blob.digest()).exists()).count() as u64;
+        let open = stage
+            .image
+            .blobs()
+            .filter(|blob| !published(agent, &blob.digest()).exists())
+            .count() as u64;
         {
             let reached = wait::within(PATIENCE, "the registry sends more", async || {
-                let sent: u64 = stage.image.layers().iter().map(|blob| distinct(&stage.sent(blob))).sum();
+                let sent: u64 = stage
+                    .image
+                    .layers()
+                    .iter()
+                    .map(|blob| distinct(&stage.sent(blob)))
+                    .sum();
                 (sent >= offset).then_some(())
             });
             // What becomes of the client does not matter: its agent is killed.
@@ -59,7 +74,10 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
         stage.ready().await;
         let again = repeated(&stage.registry.stats()) - repeated(&before);
         let most = open * (PIECE_BYTES + SOCKET_BYTES);
-        assert!(again <= most, "seed {seed}: {again} bytes again with {open} layers open, killed at {offset}");
+        assert!(
+            again <= most,
+            "seed {seed}: {again} bytes again with {open} layers open, killed at {offset}"
+        );
     }
     stage.pull([0]).await;
     let stats = stage.registry.stats();
@@ -67,7 +85,11 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
         assert_eq!(distinct(&stats.blobs[&blob.digest()]), blob.length());
     }
     let most = KILLS * LAYERS.len() as u64 * (PIECE_BYTES + SOCKET_BYTES);
-    assert!(repeated(&stats) <= most, "seed {seed}: {} bytes again in all", repeated(&stats));
+    assert!(
+        repeated(&stats) <= most,
+        "seed {seed}: {} bytes again in all",
+        repeated(&stats)
+    );
     // And after all that the cache is whole: a last restart needs nothing.
     let agent = stage.agent_mut(0);
     agent.kill().await;
@@ -75,7 +97,11 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
     stage.ready().await;
     let gets = stage.registry.stats().blob_gets();
     stage.pull([0]).await;
-    assert_eq!(stage.registry.stats().blob_gets(), gets, "what is complete is asked for no more");
+    assert_eq!(
+        stage.registry.stats().blob_gets(),
+        gets,
+        "what is complete is asked for no more"
+    );
 }
 
 /// How often an agent loses its cache.
@@ -86,13 +112,21 @@ const LOSSES: usize = 4;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_comes_back_with_nothing_gets_it_from_the_others() {
     let layers: Vec<u64> = (0..12).map(|at| 900 * KIB + at).collect();
-    let mut stage = Stage::start(Plan { agents: 2, layers, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 2,
+        layers,
+        ..Plan::default()
+    })
+    .await;
     let (holder, loser) = (0, 1);
     stage.pull([holder]).await;
     let before = stage.settled().await;
     // It has said so: somebody who dies while a pull takes leave of him is another matter.
-    wait::until("the other hears that the holder has everything", async || everything_is_held(&stage, loser).await)
-        .await;
+    wait::until(
+        "the other hears that the holder has everything",
+        async || everything_is_held(&stage, loser).await,
+    )
+    .await;
     let mut home_of = BTreeSet::new();
     for loss in 0..LOSSES {
         let agent = stage.agent_mut(loser);
@@ -110,7 +144,8 @@ async fn who_comes_back_with_nothing_gets_it_from_the_others() {
         stage.pull([loser]).await;
         let after = stage.settled().await;
         for blob in stage.image.blobs() {
-            let [before, after] = [&before, &after].map(|stats| stats.blobs[&blob.digest()].body_bytes);
+            let [before, after] =
+                [&before, &after].map(|stats| stats.blobs[&blob.digest()].body_bytes);
             let home = homes(stage.agent(loser), blob.digest()).await[0];
             assert_eq!(
                 after,
@@ -121,16 +156,31 @@ async fn who_comes_back_with_nothing_gets_it_from_the_others() {
             );
         }
         let got = metric(stage.agent(loser), "darter_peer_received_bytes_total").await;
-        assert!(got >= stage.image.blob_bytes(), "{got} bytes from the holder");
+        assert!(
+            got >= stage.image.blob_bytes(),
+            "{got} bytes from the holder"
+        );
     }
-    let all = stage.agents().iter().map(|agent| agent.addresses().peer).collect();
+    let all = stage
+        .agents()
+        .iter()
+        .map(|agent| agent.addresses().peer)
+        .collect();
     assert_eq!(home_of, all, "both were homes");
 }
 
 /// Whether an agent knows somebody else who has all of each blob.
 async fn everything_is_held(stage: &Stage, at: usize) -> bool {
-    let known = join_all(stage.image.blobs().map(|blob| holders(stage.agent(at), blob.digest()))).await;
-    known.iter().all(|holders| holders.values().any(|held| *held == WHOLE))
+    let known = join_all(
+        stage
+            .image
+            .blobs()
+            .map(|blob| holders(stage.agent(at), blob.digest())),
+    )
+    .await;
+    known
+        .iter()
+        .all(|holders| holders.values().any(|held| *held == WHOLE))
 }
 
 /// Different bytes of a blob that were sent.

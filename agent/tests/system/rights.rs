@@ -43,7 +43,13 @@ const RIGHTS: [(&str, &str); 5] = [
     ("bob", "shared/both"),
 ];
 
-const REPOSITORIES: [&str; 5] = ["alpha/private", "alpha/second", "beta/own", "shared/both", "nobody/at-all"];
+const REPOSITORIES: [&str; 5] = [
+    "alpha/private",
+    "alpha/second",
+    "beta/own",
+    "shared/both",
+    "nobody/at-all",
+];
 
 /// Refused attempts that the test makes at least: a promise of the project.
 const REFUSED_MIN: usize = 1000;
@@ -96,27 +102,45 @@ async fn who_may_not_read_a_blob_gets_no_byte_of_it_in_a_thousand_attempts() {
     // Nobody has anything yet: attempts that are refused do not even make an agent fetch.
     let before = scene.attempts(250, |attempt| attempt.refused.is_some());
     scene.run(before).await;
-    for name in ["darter_registry_received_bytes_total", "darter_peer_received_bytes_total"] {
+    for name in [
+        "darter_registry_received_bytes_total",
+        "darter_peer_received_bytes_total",
+    ] {
         assert_eq!(scene.stage.sum(name).await, 0, "{name}");
     }
     // What Alice has pulled through one agent is no more Bob's through that one, and the other does not fetch it for him.
     scene.pull_all(0).await;
     let half = scene.attempts(400, |attempt| attempt.refused.is_some());
     scene.run(half).await;
-    assert_eq!(metric(scene.stage.agent(1), "darter_peer_received_bytes_total").await, 0);
-    assert_eq!(metric(scene.stage.agent(1), "darter_registry_received_bytes_total").await, 0);
+    assert_eq!(
+        metric(scene.stage.agent(1), "darter_peer_received_bytes_total").await,
+        0
+    );
+    assert_eq!(
+        metric(scene.stage.agent(1), "darter_registry_received_bytes_total").await,
+        0
+    );
     // Both have it, and those who may read it do.
     scene.pull_all(1).await;
     let mut mixed = scene.attempts(400, |attempt| attempt.refused.is_some());
     mixed.extend(scene.attempts(200, |attempt| attempt.refused.is_none()));
     mixed.sort_by_key(|_| scene.rng.random::<u32>());
     scene.run(mixed).await;
-    println!("{} attempts refused, {} granted", scene.refused, scene.granted);
-    assert!(scene.refused >= REFUSED_MIN && scene.granted == 200, "{} {}", scene.refused, scene.granted);
+    println!(
+        "{} attempts refused, {} granted",
+        scene.refused, scene.granted
+    );
+    assert!(
+        scene.refused >= REFUSED_MIN && scene.granted == 200,
+        "{} {}",
+        scene.refused,
+        scene.granted
+    );
     // Every byte that left the agents' caches is one that somebody got who may.
-    wait::until("all that was given was given to whom it is for", async || {
-        scene.stage.sum("darter_client_sent_bytes_total").await == scene.given
-    })
+    wait::until(
+        "all that was given was given to whom it is for",
+        async || scene.stage.sum("darter_client_sent_bytes_total").await == scene.given,
+    )
     .await;
 
     scene.nothing_leaks(&ear).await;
@@ -131,18 +155,29 @@ async fn fifty_pulls_cost_the_token_server_one_request_each_at_most() {
     let scene = Scene::start(1).await;
     let name = "shared/both";
     let blob = &scene.blobs[2];
-    let registry = scene.stage.way(0, scene.guarded.registry(Scheme::Bearer).address);
+    let registry = scene
+        .stage
+        .way(0, scene.guarded.registry(Scheme::Bearer).address);
     let pull = |at: usize| {
         let (registry, scene) = (registry.clone(), &scene);
         async move {
             let manifest = format!("/v2/{name}/manifests/latest");
             let challenge = wire::get(&registry, &manifest, &[]).await;
             assert_eq!(challenge.status, 401);
-            assert!(challenge.header("www-authenticate").starts_with("Bearer realm="), "{:?}", challenge.headers);
+            assert!(
+                challenge
+                    .header("www-authenticate")
+                    .starts_with("Bearer realm="),
+                "{:?}",
+                challenge.headers
+            );
             let who = if at.is_multiple_of(2) { ALICE } else { BOB };
             let bearer = scene.token(&basic(who), name).await;
             let with = [("authorization", bearer.as_str())];
-            assert_eq!(wire::get(&registry, &manifest, &with).await.whole().await[..1], b"{"[..]);
+            assert_eq!(
+                wire::get(&registry, &manifest, &with).await.whole().await[..1],
+                b"{"[..]
+            );
             let path = format!("/v2/{name}/blobs/{}", blob.digest);
             assert!(wire::get(&registry, &path, &with).await.whole().await == blob.bytes);
         }
@@ -153,12 +188,21 @@ async fn fifty_pulls_cost_the_token_server_one_request_each_at_most() {
     assert!((2..=PULLS).contains(&tokens), "{tokens}");
     let asked = scene.guarded.registry(Scheme::Bearer).seen();
     let count = |method: &str, kind: &str| {
-        asked.iter().filter(|seen| seen.method == method && seen.path.contains(kind)).count()
+        asked
+            .iter()
+            .filter(|seen| seen.method == method && seen.path.contains(kind))
+            .count()
     };
     let manifests = count("GET", "/manifests/");
-    assert!((3..=2 * PULLS).contains(&manifests), "{manifests}, with those that bring the challenge");
+    assert!(
+        (3..=2 * PULLS).contains(&manifests),
+        "{manifests}, with those that bring the challenge"
+    );
     assert_eq!(count("HEAD", "/blobs/"), 0, "the manifest has said it");
-    assert_eq!(metric(scene.stage.agent(0), "darter_registry_received_bytes_total").await, blob.bytes.len() as u64);
+    assert_eq!(
+        metric(scene.stage.agent(0), "darter_registry_received_bytes_total").await,
+        blob.bytes.len() as u64
+    );
 }
 
 // === impl Scene ===
@@ -166,10 +210,17 @@ async fn fifty_pulls_cost_the_token_server_one_request_each_at_most() {
 impl Scene {
     async fn start(seed: u64) -> Self {
         let overrides = json!({"log": "trace"});
-        let mut stage = Stage::start(Plan { layers: vec![64 * KIB], tls: false, overrides, ..Plan::default() }).await;
+        let mut stage = Stage::start(Plan {
+            layers: vec![64 * KIB],
+            tls: false,
+            overrides,
+            ..Plan::default()
+        })
+        .await;
         let mut rng = StdRng::seed_from_u64(seed);
         let lengths = [700_001, 300_000, 500_000, 400_000, 1000];
-        let blobs = lengths.map(|length| (0..length).map(|_| rng.random::<u8>()).collect::<Vec<u8>>());
+        let blobs =
+            lengths.map(|length| (0..length).map(|_| rng.random::<u8>()).collect::<Vec<u8>>());
         let [private, second, both, own, small] = &blobs;
         let held: [(&str, &[Vec<u8>]); 4] = [
             ("alpha/private", &[private.clone(), small.clone()]),
@@ -178,16 +229,33 @@ impl Scene {
             ("beta/own", std::slice::from_ref(own)),
         ];
         let guarded = Guarded::start(&stage, &held).await;
-        let servers = [guarded.registry(Scheme::Basic), guarded.registry(Scheme::Bearer), &guarded.token_server];
+        let servers = [
+            guarded.registry(Scheme::Basic),
+            guarded.registry(Scheme::Bearer),
+            &guarded.token_server,
+        ];
         let introduce = |config: &mut Value| {
             for server in servers {
                 config["registries"][server.address.to_string()] = json!({"insecure_http": true});
             }
         };
         stage.restart_all(introduce).await;
-        let blobs = blobs.map(|bytes| Named { digest: digest("sha256", &bytes), bytes: bytes.into() }).to_vec();
-        let mut scene =
-            Self { stage, guarded, blobs, authorizations: Vec::new(), rng, given: 0, refused: 0, granted: 0 };
+        let blobs = blobs
+            .map(|bytes| Named {
+                digest: digest("sha256", &bytes),
+                bytes: bytes.into(),
+            })
+            .to_vec();
+        let mut scene = Self {
+            stage,
+            guarded,
+            blobs,
+            authorizations: Vec::new(),
+            rng,
+            given: 0,
+            refused: 0,
+            granted: 0,
+        };
         scene.authorizations = scene.authorizations().await;
         scene
     }
@@ -222,21 +290,40 @@ impl Scene {
     /// A token for a repository, got through an agent.
     async fn token(&self, authorization: &str, name: &str) -> String {
         let way = self.stage.way(0, self.guarded.token_server.address);
-        wire::token(&way, &format!("/token?service=guarded&scope=repository:{name}:pull"), authorization).await
+        wire::token(
+            &way,
+            &format!("/token?service=guarded&scope=repository:{name}:pull"),
+            authorization,
+        )
+        .await
     }
 
     /// Gets every blob for those who may have it, as they would: the manifest first.
     async fn pull_all(&mut self, agent: usize) {
-        for (name, who) in [("alpha/private", ALICE), ("alpha/second", ALICE), ("shared/both", BOB), ("beta/own", BOB)]
-        {
+        for (name, who) in [
+            ("alpha/private", ALICE),
+            ("alpha/second", ALICE),
+            ("shared/both", BOB),
+            ("beta/own", BOB),
+        ] {
             let with = basic(who);
             let with = [("authorization", with.as_str())];
-            let way = self.stage.way(agent, self.guarded.registry(Scheme::Basic).address);
-            assert_eq!(wire::get(&way, &format!("/v2/{name}/manifests/latest"), &with).await.status, 200);
+            let way = self
+                .stage
+                .way(agent, self.guarded.registry(Scheme::Basic).address);
+            assert_eq!(
+                wire::get(&way, &format!("/v2/{name}/manifests/latest"), &with)
+                    .await
+                    .status,
+                200
+            );
             for blob in &self.blobs {
                 if self.guarded.office.store.holds(name, &blob.digest) {
                     let path = format!("/v2/{name}/blobs/{}", blob.digest);
-                    assert!(wire::get(&way, &path, &with).await.whole().await == blob.bytes, "{path}");
+                    assert!(
+                        wire::get(&way, &path, &with).await.whole().await == blob.bytes,
+                        "{path}"
+                    );
                     self.given += blob.bytes.len() as u64;
                 }
             }
@@ -260,15 +347,27 @@ impl Scene {
         let name = REPOSITORIES[rng.random_range(0..REPOSITORIES.len())];
         let blob = self.blobs[rng.random_range(0..self.blobs.len())].clone();
         let length = blob.bytes.len();
-        let (scheme, with) = self.authorizations[rng.random_range(0..self.authorizations.len())].clone();
-        let method = if rng.random_range(0..4) == 0 { Method::HEAD } else { Method::GET };
+        let (scheme, with) =
+            self.authorizations[rng.random_range(0..self.authorizations.len())].clone();
+        let method = if rng.random_range(0..4) == 0 {
+            Method::HEAD
+        } else {
+            Method::GET
+        };
         let range = (method == Method::GET && rng.random_range(0..2) == 0).then(|| {
             let from = rng.random_range(0..length - TRACE_BYTES);
-            (from, rng.random_range(from + TRACE_BYTES..length + TRACE_BYTES).min(length))
+            (
+                from,
+                rng.random_range(from + TRACE_BYTES..length + TRACE_BYTES)
+                    .min(length),
+            )
         });
         let refused = self.guarded.office.refuses(scheme, with.as_deref(), name);
         let held = self.guarded.office.store.holds(name, &blob.digest);
-        let mut headers: Vec<_> = with.into_iter().map(|with| ("authorization", with)).collect();
+        let mut headers: Vec<_> = with
+            .into_iter()
+            .map(|with| ("authorization", with))
+            .collect();
         match rng.random_range(0..6) {
             // The right words in the wrong place.
             0 => headers.push(("cookie", format!("authorization={}", basic(ALICE)))),
@@ -291,8 +390,10 @@ impl Scene {
 
     async fn run(&mut self, attempts: Vec<Attempt>) {
         for batch in attempts.chunks(AT_ONCE) {
-            for (attempt, given) in
-                join_all(batch.iter().map(|attempt| self.make(attempt))).await.into_iter().enumerate()
+            for (attempt, given) in join_all(batch.iter().map(|attempt| self.make(attempt)))
+                .await
+                .into_iter()
+                .enumerate()
             {
                 match batch[attempt].refused {
                     Some(_) => self.refused += 1,
@@ -313,8 +414,14 @@ impl Scene {
         } else {
             self.stage.way(attempt.agent, registry)
         };
-        let range = attempt.range.map(|(from, to)| format!("bytes={from}-{}", to - 1));
-        let mut headers: Vec<_> = attempt.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let range = attempt
+            .range
+            .map(|(from, to)| format!("bytes={from}-{}", to - 1));
+        let mut headers: Vec<_> = attempt
+            .headers
+            .iter()
+            .map(|(name, value)| (*name, value.as_str()))
+            .collect();
         headers.extend(range.as_deref().map(|range| ("range", range)));
         let reply = wire::send(&way, attempt.method.clone(), &path, &headers).await;
         let (status, answered) = (reply.status.as_u16(), reply.headers.clone());
@@ -326,11 +433,18 @@ impl Scene {
         if let Some(refused) = attempt.refused {
             assert_eq!(status, refused, "{case}");
             assert!(!shares(&body, &attempt.blob.bytes), "{case}");
-            assert!(!names_secret(&answered, &body, &attempt.headers), "{case}: {answered:?}");
+            assert!(
+                !names_secret(&answered, &body, &attempt.headers),
+                "{case}: {answered:?}"
+            );
             return 0;
         }
         let (from, to) = attempt.range.unwrap_or((0, attempt.blob.bytes.len()));
-        assert_eq!(status, if attempt.range.is_some() { 206 } else { 200 }, "{case}");
+        assert_eq!(
+            status,
+            if attempt.range.is_some() { 206 } else { 200 },
+            "{case}"
+        );
         if attempt.method == Method::HEAD {
             return 0;
         }
@@ -340,16 +454,32 @@ impl Scene {
 
     /// Nothing that anybody came with is in a log, a metric, an argument, or a message to a peer.
     async fn nothing_leaks(&self, ear: &Ear) {
-        let mut secrets: BTreeSet<String> = [ALICE.1, BOB.1, "wr0ng-pw", "tok3n-"].map(str::to_owned).into();
+        let mut secrets: BTreeSet<String> = [ALICE.1, BOB.1, "wr0ng-pw", "tok3n-"]
+            .map(str::to_owned)
+            .into();
         secrets.extend(self.guarded.office.tokens());
-        let given = self.authorizations.iter().filter_map(|(_, with)| with.as_deref()?.split(' ').nth(1));
+        let given = self
+            .authorizations
+            .iter()
+            .filter_map(|(_, with)| with.as_deref()?.split(' ').nth(1));
         secrets.extend(given.filter(|secret| secret.len() > 8).map(str::to_owned));
         let mut places = Vec::new();
         for agent in self.stage.agents() {
             let log = log(agent);
-            assert!(log.contains("TRACE") && log.contains("DEBUG") && log.len() > 100_000, "{}", log.len());
+            assert!(
+                log.contains("TRACE") && log.contains("DEBUG") && log.len() > 100_000,
+                "{}",
+                log.len()
+            );
             places.push((format!("{}'s log", agent.name()), log.into_bytes()));
-            for path in ["/metrics", "/api/v1/sources", "/api/v1/holdings", "/args", "/env", "/debug/version"] {
+            for path in [
+                "/metrics",
+                "/api/v1/sources",
+                "/api/v1/holdings",
+                "/args",
+                "/env",
+                "/debug/version",
+            ] {
                 let (status, said) = admin(agent, path).await.unwrap();
                 assert_eq!(status, 200, "{path}");
                 places.push((format!("{}{path}", agent.name()), said.into_bytes()));
@@ -364,12 +494,20 @@ impl Scene {
         assert!(heard.len() > 1000, "the peer heard {} bytes", heard.len());
         places.push(("what a peer was told".to_owned(), heard));
         let sizes: usize = places.iter().map(|(_, bytes)| bytes.len()).sum();
-        println!("{} secrets looked for in {sizes} bytes of {} places", secrets.len(), places.len());
+        println!(
+            "{} secrets looked for in {sizes} bytes of {} places",
+            secrets.len(),
+            places.len()
+        );
         for (place, bytes) in &places {
             let text = String::from_utf8_lossy(bytes);
             for secret in &secrets {
                 let found = text.find(secret.as_str());
-                assert!(found.is_none(), "{secret} in {place}: {:?}", text.lines().find(|line| line.contains(secret)));
+                assert!(
+                    found.is_none(),
+                    "{secret} in {place}: {:?}",
+                    text.lines().find(|line| line.contains(secret))
+                );
             }
         }
     }
@@ -378,13 +516,18 @@ impl Scene {
 /// Whether an answer has bytes of the blob.
 fn shares(body: &[u8], blob: &[u8]) -> bool {
     body.len() >= TRACE_BYTES
-        && body.chunks_exact(TRACE_BYTES).any(|part| blob.windows(TRACE_BYTES).any(|window| window == part))
+        && body
+            .chunks_exact(TRACE_BYTES)
+            .any(|part| blob.windows(TRACE_BYTES).any(|window| window == part))
 }
 
 /// Whether an answer repeats what it was asked with.
 fn names_secret(answered: &HeaderMap, body: &[u8], asked: &[(&str, String)]) -> bool {
     let said = format!("{answered:?}{}", String::from_utf8_lossy(body));
-    let words = asked.iter().filter_map(|(_, value)| value.rsplit(' ').next()).filter(|word| word.len() > 8);
+    let words = asked
+        .iter()
+        .filter_map(|(_, value)| value.rsplit(' ').next())
+        .filter(|word| word.len() > 8);
     words.into_iter().any(|word| said.contains(word))
 }
 
@@ -399,32 +542,53 @@ impl Ear {
         let member = Arc::new(Member::join(&scene.stage, 0).await);
         let heard = Arc::<Mutex<Vec<u8>>>::default();
         let log = heard.clone();
-        let listening = member.serve(move |member, Incoming { peer, mut stream, .. }| {
-            let log = log.clone();
-            async move {
-                let Some(open) = stream.receive::<Open>().await? else { return Ok(()) };
-                note(&log, &open);
-                match open {
-                    Open::Call(call) => stream.send(&member.answer(peer, call).await).await?,
-                    Open::Session(Offer { task, geometry, .. }) => {
-                        let (mut sender, mut receiver) = stream.split();
-                        sender.send(&SessionFrame::Offer(Offer { task, geometry, have: None, home: None })).await?;
-                        while let Some(frame) = receiver.receive::<SessionFrame>().await? {
-                            note(&log, &frame);
+        let listening = member.serve(
+            move |member,
+                  Incoming {
+                      peer, mut stream, ..
+                  }| {
+                let log = log.clone();
+                async move {
+                    let Some(open) = stream.receive::<Open>().await? else {
+                        return Ok(());
+                    };
+                    note(&log, &open);
+                    match open {
+                        Open::Call(call) => stream.send(&member.answer(peer, call).await).await?,
+                        Open::Session(Offer { task, geometry, .. }) => {
+                            let (mut sender, mut receiver) = stream.split();
+                            sender
+                                .send(&SessionFrame::Offer(Offer {
+                                    task,
+                                    geometry,
+                                    have: None,
+                                    home: None,
+                                }))
+                                .await?;
+                            while let Some(frame) = receiver.receive::<SessionFrame>().await? {
+                                note(&log, &frame);
+                            }
                         }
+                        Open::Ask { .. } | Open::Piece { .. } => {
+                            stream.send(&TurnReply::NotHeld).await?
+                        }
+                        Open::Command(_) | Open::Introduce => {}
                     }
-                    Open::Ask { .. } | Open::Piece { .. } => stream.send(&TurnReply::NotHeld).await?,
-                    Open::Command(_) | Open::Introduce => {}
+                    Ok(())
                 }
-                Ok(())
-            }
-        });
+            },
+        );
         for blob in &scene.blobs {
             let length = blob.bytes.len() as u64;
             let geometry = Geometry::new(length, PieceSizeRule::Auto.piece_size(length)).unwrap();
-            member.register(TaskId::blob(blob.digest.parse().unwrap()), geometry, false).await;
+            member
+                .register(TaskId::blob(blob.digest.parse().unwrap()), geometry, false)
+                .await;
         }
-        Self { heard, _listening: listening }
+        Self {
+            heard,
+            _listening: listening,
+        }
     }
 }
 

@@ -19,7 +19,12 @@ const AGAIN_PERCENT_MAX: u64 = 25;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_brings_nodes_together_and_may_go() {
-    let plan = Plan { agents: 3, layers: vec![8 * MIB, 24 * MIB, 8 * MIB], registry: at_rate(RATE), ..Plan::default() };
+    let plan = Plan {
+        agents: 3,
+        layers: vec![8 * MIB, 24 * MIB, 8 * MIB],
+        registry: at_rate(RATE),
+        ..Plan::default()
+    };
     let mut stage = Stage::start_unready(plan).await;
     let (seed, nodes) = (0, [1, 2]);
     let meet = stage.agent(seed).addresses().gossip;
@@ -58,12 +63,16 @@ async fn a_seed_brings_nodes_together_and_may_go() {
         sent
     };
     let (sent, ()) = join(kill, get_all(&stage, &nodes, &rough)).await;
-    assert!(sent < 20 * MIB, "{sent} bytes sent: it was killed too late to matter");
+    assert!(
+        sent < 20 * MIB,
+        "{sent} bytes sent: it was killed too late to matter"
+    );
     for at in nodes {
         let agent = stage.agent(at);
-        wait::until("the seed is known to be dead, the other node to be alive", async || {
-            metric(agent, "darter_members").await == 2
-        })
+        wait::until(
+            "the seed is known to be dead, the other node to be alive",
+            async || metric(agent, "darter_members").await == 2,
+        )
         .await;
     }
     get_all(&stage, &nodes, &alone).await;
@@ -78,14 +87,27 @@ async fn a_seed_brings_nodes_together_and_may_go() {
 /// What one node has got is there for the next, although the first has gone meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_keeps_blobs_for_others() {
-    let mut stage = Stage::start(Plan { agents: 3, layers: vec![8 * MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![8 * MIB],
+        ..Plan::default()
+    })
+    .await;
     stage.make_home(0).await;
     let layer = stage.image.layers()[0].clone();
     stage.get(1, &layer).await;
-    wait::until("the seed has it", async || published(stage.agent(0), &layer.digest()).exists()).await;
+    wait::until("the seed has it", async || {
+        published(stage.agent(0), &layer.digest()).exists()
+    })
+    .await;
     stage.agent_mut(1).stop().await;
     stage.get(2, &layer).await;
-    assert_eq!(stage.sent(&layer).body_bytes, layer.length(), "{}", stage.logs());
+    assert_eq!(
+        stage.sent(&layer).body_bytes,
+        layer.length(),
+        "{}",
+        stage.logs()
+    );
 }
 
 /// Gets a blob through some agents at once, rightly.
@@ -97,14 +119,24 @@ async fn get_all(stage: &Stage, agents: &[usize], blob: &Blob) {
 fn once(stage: &Stage, blob: &Blob) {
     let sent = stage.sent(blob).body_bytes;
     let most = blob.length() * (100 + AGAIN_PERCENT_MAX) / 100;
-    assert!((blob.length()..=most).contains(&sent), "{sent} bytes of {}\n{}", blob.length(), stage.logs());
+    assert!(
+        (blob.length()..=most).contains(&sent),
+        "{sent} bytes of {}\n{}",
+        blob.length(),
+        stage.logs()
+    );
 }
 
 async fn every_home_is(stage: &Stage, home: SocketAddr) {
     for agent in stage.agents() {
         for blob in stage.image.blobs() {
             let homes = homes(agent, blob.digest()).await;
-            assert_eq!((homes.first(), homes.len()), (Some(&home), 3), "{}: {homes:?}", agent.name());
+            assert_eq!(
+                (homes.first(), homes.len()),
+                (Some(&home), 3),
+                "{}: {homes:?}",
+                agent.name()
+            );
         }
     }
 }

@@ -24,8 +24,8 @@ use crate::wire::{self, Way};
 mod agent;
 
 pub(crate) use agent::{
-    WHOLE, admin, ask, command, holders, homes, is_ready, log, metric, program, published, reconfigure, run, samples,
-    signal,
+    WHOLE, admin, ask, command, holders, homes, is_ready, log, metric, program, published,
+    reconfigure, run, samples, signal,
 };
 
 /// One cluster at a time.
@@ -73,17 +73,26 @@ impl Default for Plan {
 
 /// A registry that gives each blob so many bytes per second, all its readers together.
 pub(crate) fn at_rate(bytes_per_second: u64) -> registry::Options {
-    registry::Options { blob_rate: NonZeroU64::new(bytes_per_second), ..registry::Options::default() }
+    registry::Options {
+        blob_rate: NonZeroU64::new(bytes_per_second),
+        ..registry::Options::default()
+    }
 }
 
 /// Whom a private registry lets in, if the password is the right one.
 pub(crate) fn puller(password: &str) -> Credentials {
-    Credentials { user: "puller".to_owned(), password: password.to_owned() }
+    Credentials {
+        user: "puller".to_owned(),
+        password: password.to_owned(),
+    }
 }
 
 /// A registry that asks everybody for the credentials of the [`puller`] whose password is `right`.
 pub(crate) fn private() -> registry::Options {
-    registry::Options { credentials: Some(puller("right")), ..registry::Options::default() }
+    registry::Options {
+        credentials: Some(puller("right")),
+        ..registry::Options::default()
+    }
 }
 
 /// All of it, running. It ends when it is dropped.
@@ -112,7 +121,10 @@ impl Stage {
     pub(crate) async fn start_unready(plan: Plan) -> Self {
         let turn = TURN.lock().await;
         let layers = plan.layers;
-        let image = tokio::task::spawn_blocking(move || Image::new("demo/app", "latest", &layers, 1)).await.unwrap();
+        let image =
+            tokio::task::spawn_blocking(move || Image::new("demo/app", "latest", &layers, 1))
+                .await
+                .unwrap();
         let subnet = Subnet::claim().unwrap();
         let host = subnet.registry().to_string();
         let authority = Authority::new("registry", &[&host]).unwrap();
@@ -122,17 +134,28 @@ impl Stage {
             tls: plan.tls.then(|| authority.server(&host).unwrap()),
             ..plan.registry
         };
-        let registry = Registry::start(std::slice::from_ref(&image), serving).await.unwrap();
+        let registry = Registry::start(std::slice::from_ref(&image), serving)
+            .await
+            .unwrap();
         let upstream = Upstream {
             address: registry.address(),
             authority_pem: plan.tls.then(|| authority.certificate_pem().to_owned()),
         };
-        let overrides = plan.overrides.to_string().replace("{registry}", &registry.address().to_string());
-        let mut overrides: Value = serde_json::from_str(&overrides.replace("{host}", &host)).unwrap();
+        let overrides = plan
+            .overrides
+            .to_string()
+            .replace("{registry}", &registry.address().to_string());
+        let mut overrides: Value =
+            serde_json::from_str(&overrides.replace("{host}", &host)).unwrap();
         if let Some(piece_bytes) = plan.piece_bytes {
             overrides["piece_size"] = piece_bytes.into();
         }
-        let options = cluster::Options { agents: plan.agents, program: program(), registry: upstream, overrides };
+        let options = cluster::Options {
+            agents: plan.agents,
+            program: program(),
+            registry: upstream,
+            overrides,
+        };
         let cluster = Cluster::start(&options, &subnet).unwrap();
         Self {
             cluster,
@@ -154,12 +177,18 @@ impl Stage {
 
     /// Makes an agent the home of every task: seeds come first, and it is the only one.
     pub(crate) async fn make_home(&mut self, at: usize) {
-        self.restart(at, &[], |config| config["node"]["role"] = "seed".into()).await;
+        self.restart(at, &[], |config| config["node"]["role"] = "seed".into())
+            .await;
         self.ready().await;
     }
 
     /// Starts an agent again with another configuration and more in its environment, and waits for nothing.
-    pub(crate) async fn restart(&mut self, at: usize, environment: &[(&str, &str)], change: impl FnOnce(&mut Value)) {
+    pub(crate) async fn restart(
+        &mut self,
+        at: usize,
+        environment: &[(&str, &str)],
+        change: impl FnOnce(&mut Value),
+    ) {
         let agent = self.agent_mut(at);
         agent.stop().await;
         reconfigure(agent, change);
@@ -175,13 +204,29 @@ impl Stage {
     }
 
     /// A second registry at the same host.
-    pub(crate) async fn site(&self, images: &[Image], tls: Option<Arc<rustls::ServerConfig>>) -> Registry {
+    pub(crate) async fn site(
+        &self,
+        images: &[Image],
+        tls: Option<Arc<rustls::ServerConfig>>,
+    ) -> Registry {
         let listen = SocketAddr::new(self.subnet.registry(), 0);
-        Registry::start(images, registry::Options { listen, tls, ..registry::Options::default() }).await.unwrap()
+        Registry::start(
+            images,
+            registry::Options {
+                listen,
+                tls,
+                ..registry::Options::default()
+            },
+        )
+        .await
+        .unwrap()
     }
 
     /// Another server at the registry's host, over plain HTTP.
-    pub(crate) async fn origin(&self, handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Origin {
+    pub(crate) async fn origin(
+        &self,
+        handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
+    ) -> Origin {
         Origin::start_at(&format!("{}:0", self.subnet.registry()), None, handler).await
     }
 
@@ -205,18 +250,33 @@ impl Stage {
 
     /// The path of the image's manifest.
     pub(crate) fn manifest_path(&self) -> String {
-        format!("/v2/{}/manifests/{}", self.image.repository(), self.image.tag())
+        format!(
+            "/v2/{}/manifests/{}",
+            self.image.repository(),
+            self.image.tag()
+        )
     }
 
     /// The way to the registry through the proxy of an agent, as `HTTPS_PROXY` or `HTTP_PROXY` would have it.
     pub(crate) fn through(&self, at: usize) -> Way {
         let (proxy, to) = (self.agent(at).addresses().proxy, self.registry.address());
-        if self.tls { Way::Tunnel { proxy, to, tls: self.agent(at).tls() } } else { Way::Absolute { proxy, to } }
+        if self.tls {
+            Way::Tunnel {
+                proxy,
+                to,
+                tls: self.agent(at).tls(),
+            }
+        } else {
+            Way::Absolute { proxy, to }
+        }
     }
 
     /// The way to another server through an agent that is told the whole URL.
     pub(crate) fn way(&self, at: usize, to: SocketAddr) -> Way {
-        Way::Absolute { proxy: self.agent(at).addresses().proxy, to }
+        Way::Absolute {
+            proxy: self.agent(at).addresses().proxy,
+            to,
+        }
     }
 
     /// The way to an agent as the mirror of registries.
@@ -231,21 +291,31 @@ impl Stage {
 
     /// The way straight to the registry.
     pub(crate) fn direct(&self) -> Way {
-        Way::To(self.registry.address(), self.tls.then(|| self.authority.client().unwrap()))
+        Way::To(
+            self.registry.address(),
+            self.tls.then(|| self.authority.client().unwrap()),
+        )
     }
 
     /// A client that pulls through an agent, with the credentials that the registry asks for.
     pub(crate) fn client(&self, at: usize) -> Client {
         let tls = self.tls.then(|| self.agent(at).tls());
-        let client = Client::direct(self.registry.address(), tls).through(self.agent(at).addresses().proxy);
-        Client { credentials: self.credentials.clone(), ..client }
+        let client =
+            Client::direct(self.registry.address(), tls).through(self.agent(at).addresses().proxy);
+        Client {
+            credentials: self.credentials.clone(),
+            ..client
+        }
     }
 
     /// Gets a blob of the image through an agent; what comes must be right.
     pub(crate) async fn get(&self, at: usize, blob: &Blob) {
         let reply = wire::get(&self.through(at), &self.blob_path(&blob.digest()), &[]).await;
         assert_eq!(reply.status, StatusCode::OK, "{}", self.logs());
-        assert!(reply.whole().await == blob.read(0..blob.length()), "agent {at} gave wrong bytes");
+        assert!(
+            reply.whole().await == blob.read(0..blob.length()),
+            "agent {at} gave wrong bytes"
+        );
     }
 
     /// What the registry has sent of a blob.
@@ -255,16 +325,28 @@ impl Stage {
 
     /// Pulls the image through one agent.
     pub(crate) async fn try_pull(&self, at: usize) -> Result<Pulled, PullError> {
-        self.client(at).pull(self.image.repository(), self.image.tag(), &Transfer::default()).await
+        self.client(at)
+            .pull(
+                self.image.repository(),
+                self.image.tag(),
+                &Transfer::default(),
+            )
+            .await
     }
 
     /// Pulls the image through some agents at once, which must succeed.
     pub(crate) async fn pull(&self, agents: impl IntoIterator<Item = usize>) {
-        let pulls = agents.into_iter().map(|at| async move { (at, self.try_pull(at).await) });
+        let pulls = agents
+            .into_iter()
+            .map(|at| async move { (at, self.try_pull(at).await) });
         for (at, pulled) in join_all(pulls).await {
-            let pulled = pulled
-                .map_err(anyhow::Error::from)
-                .unwrap_or_else(|error| panic!("{}: {error:#}\n{}", self.agent(at).name(), self.agent(at).log_tail()));
+            let pulled = pulled.map_err(anyhow::Error::from).unwrap_or_else(|error| {
+                panic!(
+                    "{}: {error:#}\n{}",
+                    self.agent(at).name(),
+                    self.agent(at).log_tail()
+                )
+            });
             assert_eq!(pulled.blob_bytes, self.image.blob_bytes());
             assert_eq!(pulled.digests_checked, self.image.blobs().count());
         }
@@ -277,7 +359,10 @@ impl Stage {
 
     /// What the registry sent, once no pull is left.
     pub(crate) async fn settled(&self) -> Stats {
-        wait::until("no pull is left", async || self.sum("darter_active_tasks").await == 0).await;
+        wait::until("no pull is left", async || {
+            self.sum("darter_active_tasks").await == 0
+        })
+        .await;
         self.registry.stats()
     }
 
@@ -288,8 +373,17 @@ impl Stage {
     pub(crate) async fn sent_once(&self) -> Stats {
         let stats = self.settled().await;
         let fallbacks = self.sum("darter_fallbacks_total").await;
-        assert!(fallbacks <= FALLBACKS_MAX, "{fallbacks} fallbacks\n{}", self.logs());
-        let piece = self.image.blobs().map(|blob| u64::from(self.geometry(blob).piece_size().bytes())).max().unwrap();
+        assert!(
+            fallbacks <= FALLBACKS_MAX,
+            "{fallbacks} fallbacks\n{}",
+            self.logs()
+        );
+        let piece = self
+            .image
+            .blobs()
+            .map(|blob| u64::from(self.geometry(blob).piece_size().bytes()))
+            .max()
+            .unwrap();
         let forgiven = (fallbacks * piece).max(self.image.blob_bytes() * EXCESS_PERCENT_MAX / 100);
         let repeated: u64 = stats.blobs.values().map(BlobStats::repeated_bytes).sum();
         assert!(
@@ -301,31 +395,49 @@ impl Stage {
         assert_eq!(stats.blob_bytes() - repeated, self.image.blob_bytes());
         // What was cut off was sent, and not read.
         let read = self.sum("darter_registry_received_bytes_total").await;
-        assert!(repeated > 0 || read == stats.blob_bytes(), "{read} bytes read of {}", stats.blob_bytes());
+        assert!(
+            repeated > 0 || read == stats.blob_bytes(),
+            "{read} bytes read of {}",
+            stats.blob_bytes()
+        );
         stats
     }
 
     /// How the agents cut a blob.
     pub(crate) fn geometry(&self, blob: &Blob) -> Geometry {
-        let size = self.piece_bytes.map_or_else(|| PieceSizeRule::Auto.piece_size(blob.length()), PieceSize::clamped);
+        let size = self.piece_bytes.map_or_else(
+            || PieceSizeRule::Auto.piece_size(blob.length()),
+            PieceSize::clamped,
+        );
         Geometry::new(blob.length(), size).unwrap()
     }
 
     /// The last lines of every agent's log.
     pub(crate) fn logs(&self) -> String {
-        self.agents().iter().map(|agent| format!("{}:\n{}\n", agent.name(), agent.log_tail())).collect()
+        self.agents()
+            .iter()
+            .map(|agent| format!("{}:\n{}\n", agent.name(), agent.log_tail()))
+            .collect()
     }
 
     /// A counter or gauge over all running agents, whatever its labels.
     pub(crate) async fn sum(&self, name: &str) -> u64 {
-        let running = self.agents().iter().filter(|agent| agent.process_id().is_some());
-        join_all(running.map(|agent| metric(agent, name))).await.into_iter().sum()
+        let running = self
+            .agents()
+            .iter()
+            .filter(|agent| agent.process_id().is_some());
+        join_all(running.map(|agent| metric(agent, name)))
+            .await
+            .into_iter()
+            .sum()
     }
 }
 
 /// The bytes of each piece of a blob, in order.
 pub(crate) fn pieces(cut: Geometry) -> Vec<Range<u64>> {
-    let piece =
-        |at| cut.offset(PieceIndex(at))..cut.offset(PieceIndex(at)) + u64::from(cut.piece_length(PieceIndex(at)));
+    let piece = |at| {
+        cut.offset(PieceIndex(at))
+            ..cut.offset(PieceIndex(at)) + u64::from(cut.piece_length(PieceIndex(at)))
+    };
     (0..cut.pieces()).map(piece).collect()
 }

@@ -20,37 +20,101 @@ async fn said(stage: &Stage, at: usize, words: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_person_hears_whether_it_works_and_why_the_registry_was_asked() {
-    let mut stage = Stage::start(Plan { agents: 3, layers: vec![4 * MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 3,
+        layers: vec![4 * MIB],
+        ..Plan::default()
+    })
+    .await;
     stage.pull([0]).await;
     stage.pull([1]).await;
     stage.settled().await;
-    let (repository, digest) = (stage.image.repository().to_owned(), stage.image.layers()[0].digest().to_string());
+    let (repository, digest) = (
+        stage.image.repository().to_owned(),
+        stage.image.layers()[0].digest().to_string(),
+    );
 
     let status = said(&stage, 1, &["status"]).await;
-    for expected in ["[+]proxy ok: ", "[+]members ok: 2 beside this one", "100 % spared", "100 % from 1 peer\n"] {
+    for expected in [
+        "[+]proxy ok: ",
+        "[+]members ok: 2 beside this one",
+        "100 % spared",
+        "100 % from 1 peer\n",
+    ] {
         assert!(status.contains(expected), "{expected} in {status}");
     }
     let output = run(stage.agent(1), &["status", "--json", "--check"]).await;
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let well = status["checks"].as_array().unwrap().iter().all(|check| check["well"] == true);
-    assert!(status["from_members"].as_u64() >= Some(4 * MIB) && output.status.success() == well, "{status}");
-    let first = said(&stage, 0, &["why", &format!("{}/{repository}:latest", stage.registry.address())]).await;
-    assert!(first.contains(&repository) && first.contains(" 0 % from 0 peers"), "{first}");
+    let well = status["checks"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .all(|check| check["well"] == true);
+    assert!(
+        status["from_members"].as_u64() >= Some(4 * MIB) && output.status.success() == well,
+        "{status}"
+    );
+    let first = said(
+        &stage,
+        0,
+        &[
+            "why",
+            &format!("{}/{repository}:latest", stage.registry.address()),
+        ],
+    )
+    .await;
+    assert!(
+        first.contains(&repository) && first.contains(" 0 % from 0 peers"),
+        "{first}"
+    );
     let json = said(&stage, 0, &["why", &digest, "--json"]).await;
     let pulls: serde_json::Value = serde_json::from_str(&json).unwrap();
-    assert_eq!((pulls.as_array().unwrap().len(), &pulls[0]["from_source"]), (1, &(4 * MIB).into()), "{json}");
+    assert_eq!(
+        (pulls.as_array().unwrap().len(), &pulls[0]["from_source"]),
+        (1, &(4 * MIB).into()),
+        "{json}"
+    );
     let other = said(&stage, 0, &["why", &format!("{repository}:older")]).await;
     assert!(other.contains("has fetched nothing of"), "{other}");
     let nothing = said(&stage, 0, &["why", "elsewhere/b"]).await;
-    assert!(nothing.contains("has fetched nothing of elsewhere/b lately"), "{nothing}");
+    assert!(
+        nothing.contains("has fetched nothing of elsewhere/b lately"),
+        "{nothing}"
+    );
 
-    let (peers, tasks) = (said(&stage, 1, &["peers"]).await, said(&stage, 1, &["tasks"]).await);
-    assert!(peers.lines().count() == 4 && peers.contains("alive") && peers.contains("4.0 MiB"), "{peers}");
-    let names = peers.lines().skip(1).map(|line| line.split(' ').next().unwrap());
-    assert_eq!(names.collect::<BTreeSet<_>>(), ["agent-1", "agent-2", "agent-3"].into(), "{peers}");
-    let row = |tasks: &str| tasks.lines().find(|line| line.contains(&digest[..19])).unwrap_or_default().to_owned();
-    let name = format!("{}/{repository}:{}", stage.registry.address(), stage.image.tag());
-    assert!(row(&tasks).contains("100 %") && row(&tasks).ends_with(&name), "{tasks}");
+    let (peers, tasks) = (
+        said(&stage, 1, &["peers"]).await,
+        said(&stage, 1, &["tasks"]).await,
+    );
+    assert!(
+        peers.lines().count() == 4 && peers.contains("alive") && peers.contains("4.0 MiB"),
+        "{peers}"
+    );
+    let names = peers
+        .lines()
+        .skip(1)
+        .map(|line| line.split(' ').next().unwrap());
+    assert_eq!(
+        names.collect::<BTreeSet<_>>(),
+        ["agent-1", "agent-2", "agent-3"].into(),
+        "{peers}"
+    );
+    let row = |tasks: &str| {
+        tasks
+            .lines()
+            .find(|line| line.contains(&digest[..19]))
+            .unwrap_or_default()
+            .to_owned()
+    };
+    let name = format!(
+        "{}/{repository}:{}",
+        stage.registry.address(),
+        stage.image.tag()
+    );
+    assert!(
+        row(&tasks).contains("100 %") && row(&tasks).ends_with(&name),
+        "{tasks}"
+    );
     // From a node that has nothing of it.
     wait::until("the third agent knows who has the layer", async || {
         let row = row(&said(&stage, 2, &["tasks"]).await);
@@ -58,33 +122,72 @@ async fn a_person_hears_whether_it_works_and_why_the_registry_was_asked() {
     })
     .await;
     // Names may go on in the next line of a terminal.
-    let tasks = tasks.lines().map(|line| line.strip_suffix(&name).unwrap_or(line));
-    assert!(peers.lines().chain(tasks).all(|line| line.chars().count() <= 80), "{peers}");
+    let tasks = tasks
+        .lines()
+        .map(|line| line.strip_suffix(&name).unwrap_or(line));
+    assert!(
+        peers
+            .lines()
+            .chain(tasks)
+            .all(|line| line.chars().count() <= 80),
+        "{peers}"
+    );
 
     // Behind `| head`, nobody reads to the end.
-    for words in [&["status"][..], &["peers"], &["tasks"], &["why", "elsewhere/b"]] {
+    for words in [
+        &["status"][..],
+        &["peers"],
+        &["tasks"],
+        &["why", "elsewhere/b"],
+    ] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let mut command = command(program()).into_std();
-        command.args(words).args(["--admin", &stage.agent(0).addresses().admin.to_string()]).stdout(writer);
+        command
+            .args(words)
+            .args(["--admin", &stage.agent(0).addresses().admin.to_string()])
+            .stdout(writer);
         let output = command.output().unwrap();
-        assert!(output.status.success() && output.stderr.is_empty(), "{words:?}: {output:?}");
+        assert!(
+            output.status.success() && output.stderr.is_empty(),
+            "{words:?}: {output:?}"
+        );
     }
 
     stage.agent_mut(2).kill().await;
     let output = run(stage.agent(2), &["status"]).await;
-    assert!(output.status.code() == Some(1) && String::from_utf8_lossy(&output.stderr).contains("no agent answers"));
+    assert!(
+        output.status.code() == Some(1)
+            && String::from_utf8_lossy(&output.stderr).contains("no agent answers")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_person_hears_why_a_pull_gained_nothing() {
     let overrides = json!({"rules": [{"regex": "//other\\.example/"}]});
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![4 * MIB], overrides, ..Plan::default() }).await;
-    let image = format!("{}/{}:{}", stage.registry.address(), stage.image.repository(), stage.image.tag());
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![4 * MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
+    let image = format!(
+        "{}/{}:{}",
+        stage.registry.address(),
+        stage.image.repository(),
+        stage.image.tag()
+    );
     let status = said(&stage, 0, &["status"]).await;
-    assert!(status.contains("[+]clients ok: nobody has asked this agent yet"), "{status}");
+    assert!(
+        status.contains("[+]clients ok: nobody has asked this agent yet"),
+        "{status}"
+    );
     stage.pull_all().await;
-    let (status, why) = (said(&stage, 0, &["status"]).await, said(&stage, 0, &["why", &image]).await);
+    let (status, why) = (
+        said(&stage, 0, &["status"]).await,
+        said(&stage, 0, &["why", &image]).await,
+    );
     for expected in [
         "MiB past the swarm: 0 % spared",
         &format!("[-]requests {image} came past the swarm"),
@@ -92,7 +195,10 @@ async fn a_person_hears_why_a_pull_gained_nothing() {
     ] {
         assert!(status.contains(expected), "{expected} in {status}");
     }
-    assert!(why.contains("came past the swarm with 4.") && why.contains("none of the `rules` matches"), "{why}");
+    assert!(
+        why.contains("came past the swarm with 4.") && why.contains("none of the `rules` matches"),
+        "{why}"
+    );
 
     // Nobody vouches for the registry any more.
     stage
@@ -104,11 +210,21 @@ async fn a_person_hears_why_a_pull_gained_nothing() {
         .await;
     is_ready(stage.agent(0)).await;
     let (repository, tag) = (stage.image.repository(), stage.image.tag());
-    assert!(stage.client(0).pull(repository, tag, &Transfer::default()).await.is_err());
-    let (status, why) = (said(&stage, 0, &["status"]).await, said(&stage, 0, &["why", &image]).await);
+    assert!(
+        stage
+            .client(0)
+            .pull(repository, tag, &Transfer::default())
+            .await
+            .is_err()
+    );
+    let (status, why) = (
+        said(&stage, 0, &["status"]).await,
+        said(&stage, 0, &["why", &image]).await,
+    );
     for text in [status, why] {
         assert!(
-            text.contains("failed") && text.contains("a certificate of no trusted CA; name the CA's file"),
+            text.contains("failed")
+                && text.contains("a certificate of no trusted CA; name the CA's file"),
             "{text}"
         );
     }
@@ -116,46 +232,98 @@ async fn a_person_hears_why_a_pull_gained_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn where_there_is_a_token_commands_show_it_and_others_are_told_nothing() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let file = stage.cluster.directory().join("admin-token");
     std::fs::write(&file, "0123456789abcdef\n").unwrap();
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
-    stage.restart(0, &[], |config| config["admin"]["token_file"] = json!(file)).await;
+    stage
+        .restart(0, &[], |config| config["admin"]["token_file"] = json!(file))
+        .await;
     let agent = stage.agent(0);
     is_ready(agent).await;
-    for path in ["/", "/page/page.js", "/api/v1/tasks?cluster=true", "/api/v1/pulls", "/env", "/args", "/preheats/1"] {
+    for path in [
+        "/",
+        "/page/page.js",
+        "/api/v1/tasks?cluster=true",
+        "/api/v1/pulls",
+        "/env",
+        "/args",
+        "/preheats/1",
+    ] {
         let (status, said) = admin(agent, path).await.unwrap();
-        assert!(status == StatusCode::UNAUTHORIZED && said.contains("admin.token_file"), "{path}: {said}");
+        assert!(
+            status == StatusCode::UNAUTHORIZED && said.contains("admin.token_file"),
+            "{path}: {said}"
+        );
     }
-    for (path, says) in
-        [("/livez", "ok\n"), ("/readyz", "ok\n"), ("/readyz?verbose", "ok\nfor more: "), ("/metrics", "# ")]
-    {
+    for (path, says) in [
+        ("/livez", "ok\n"),
+        ("/readyz", "ok\n"),
+        ("/readyz?verbose", "ok\nfor more: "),
+        ("/metrics", "# "),
+    ] {
         let (status, said) = admin(agent, path).await.unwrap();
-        assert!(status == StatusCode::OK && said.starts_with(says) && !said.contains("[+]"), "{path}: {said}");
+        assert!(
+            status == StatusCode::OK && said.starts_with(says) && !said.contains("[+]"),
+            "{path}: {said}"
+        );
     }
     let file = file.to_str().unwrap();
     for words in [["status"], ["peers"], ["tasks"]] {
         let refused = run(agent, &words).await;
         let says = String::from_utf8_lossy(&refused.stderr);
-        assert!(refused.status.code() == Some(1) && says.contains("--token-file"), "{says}");
+        assert!(
+            refused.status.code() == Some(1) && says.contains("--token-file"),
+            "{says}"
+        );
         said(&stage, 0, &[&words[..], &["--token-file", file]].concat()).await;
         // Whoever may read the agent's own configuration does not have to name the file.
         let mut command = command(program());
-        command.args(words).args(["--admin", &agent.addresses().admin.to_string()]);
-        let found = command.env("DARTER_CONFIG", agent.config_file()).output().await.unwrap();
+        command
+            .args(words)
+            .args(["--admin", &agent.addresses().admin.to_string()]);
+        let found = command
+            .env("DARTER_CONFIG", agent.config_file())
+            .output()
+            .await
+            .unwrap();
         let says = String::from_utf8_lossy(&found.stdout);
-        assert!(found.status.success() && (words != ["status"] || says.contains("[+]proxy ok")), "{found:?}");
+        assert!(
+            found.status.success() && (words != ["status"] || says.contains("[+]proxy ok")),
+            "{found:?}"
+        );
     }
 }
 
 /// A URL may have any character in it, and whoever asks for it chooses which.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_of_others_do_nothing_to_a_terminal() {
-    let overrides = json!({"registries": {"{host}": {"insecure_http": true}}, "rules": [{"regex": "/files/"}]});
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], overrides, ..Plan::default() }).await;
-    let source = stage.origin(|seen| serve(seen, &[7; 100_000], &[("etag", "\"1\"")])).await;
+    let overrides =
+        json!({"registries": {"{host}": {"insecure_http": true}}, "rules": [{"regex": "/files/"}]});
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
+    let source = stage
+        .origin(|seen| serve(seen, &[7; 100_000], &[("etag", "\"1\"")]))
+        .await;
     let path = "/files/\u{9b}2J\u{202e}txt.exe";
-    assert_eq!(wire::get(&stage.way(0, source.address), path, &[]).await.whole().await.len(), 100_000);
+    assert_eq!(
+        wire::get(&stage.way(0, source.address), path, &[])
+            .await
+            .whole()
+            .await
+            .len(),
+        100_000
+    );
     let hidden = |c: char| c != '\n' && c.is_control() || c == '\u{202e}';
     wait::until("the pull is told of", async || {
         let status = said(&stage, 0, &["status"]).await;
@@ -163,7 +331,11 @@ async fn names_of_others_do_nothing_to_a_terminal() {
         status.contains("\u{fffd}2J\u{fffd}txt.exe")
     })
     .await;
-    for words in [&["why", "files"][..], &["why", "txt.exe", "--json"], &["tasks"]] {
+    for words in [
+        &["why", "files"][..],
+        &["why", "txt.exe", "--json"],
+        &["tasks"],
+    ] {
         let text = said(&stage, 0, words).await;
         assert!(!text.contains(hidden), "{text:?}");
     }
@@ -171,5 +343,8 @@ async fn names_of_others_do_nothing_to_a_terminal() {
     assert!(log.contains("txt.exe") && !log.contains(hidden), "{log:?}");
     let mut events = wire::get(&stage.admin_port(0), "/api/v1/events", &[]).await;
     let first = String::from_utf8(events.next().await.unwrap().unwrap().to_vec()).unwrap();
-    assert!(first.contains("txt.exe") && !first.contains(hidden), "{first:?}");
+    assert!(
+        first.contains("txt.exe") && !first.contains(hidden),
+        "{first:?}"
+    );
 }

@@ -37,7 +37,12 @@ async fn a_peer_that_does_not_read_keeps_no_agent() {
 }
 
 async fn stopped_while_giving(reads: bool) {
-    let plan = Plan { agents: 2, layers: vec![20 * MIB], piece_bytes: Some(PIECE_BYTES), ..Plan::default() };
+    let plan = Plan {
+        agents: 2,
+        layers: vec![20 * MIB],
+        piece_bytes: Some(PIECE_BYTES),
+        ..Plan::default()
+    };
     let mut stage = Stage::start(plan).await;
     let blob = stage.image.layers()[0].clone();
     stage.get(0, &blob).await;
@@ -48,26 +53,45 @@ async fn stopped_while_giving(reads: bool) {
     let mut line = reader.line(giver, task).await;
     let ticket = ticket(&mut line).await.unwrap();
     let (reply, mut stream) = reader.piece(giver, task, 0, ticket).await;
-    let PieceReply::Piece { length, .. } = reply else { panic!("{reply:?}") };
+    let PieceReply::Piece { length, .. } = reply else {
+        panic!("{reply:?}")
+    };
     assert_eq!(u64::from(length), PIECE_BYTES);
 
     let admin = stage.agent(0).addresses().admin;
     let told = Instant::now();
     signal(stage.agent(0).process_id(), Signal::TERM);
     let left = LEFT_WITHIN.saturating_sub(told.elapsed());
-    tokio::time::timeout(left, reader.sees_leave(giver.id)).await.expect("the others know that it leaves");
+    tokio::time::timeout(left, reader.sees_leave(giver.id))
+        .await
+        .expect("the others know that it leaves");
     // Read on only when nothing else keeps the agent: its farewells are over, and its admin port closes with its uploads.
-    wait::until("only uploads are waited for", async || TcpStream::connect(admin).await.is_err()).await;
+    wait::until("only uploads are waited for", async || {
+        TcpStream::connect(admin).await.is_err()
+    })
+    .await;
     if reads {
-        let piece = tokio::time::timeout(ENDED_WITHIN, stream.receive_bytes(length as usize)).await.expect("an end");
-        assert!(piece.unwrap() == blob.read(0..PIECE_BYTES), "the piece has come as a whole");
+        let piece = tokio::time::timeout(ENDED_WITHIN, stream.receive_bytes(length as usize))
+            .await
+            .expect("an end");
+        assert!(
+            piece.unwrap() == blob.read(0..PIECE_BYTES),
+            "the piece has come as a whole"
+        );
     }
     // Waiting for it is what makes it no zombie; its own deadline is no shorter than this test's.
     stage.agent_mut(0).stop().await;
     assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
-    assert!(log(stage.agent(0)).trim_end().ends_with("stopped"), "{}", stage.agent(0).log_tail());
+    assert!(
+        log(stage.agent(0)).trim_end().ends_with("stopped"),
+        "{}",
+        stage.agent(0).log_tail()
+    );
     if !reads {
-        assert!(stream.receive_bytes(length as usize).await.is_err(), "a piece that was not read was cut off");
+        assert!(
+            stream.receive_bytes(length as usize).await.is_err(),
+            "a piece that was not read was cut off"
+        );
     }
 }
 
@@ -76,7 +100,13 @@ async fn stopped_while_giving(reads: bool) {
 async fn a_leavers_lease_is_free_at_once() {
     // One piece, and a registry that takes a minute for it.
     let (registry, piece_bytes) = (at_rate(PIECE_BYTES / 60), Some(PIECE_BYTES));
-    let plan = Plan { agents: 2, layers: vec![PIECE_BYTES], piece_bytes, registry, ..Plan::default() };
+    let plan = Plan {
+        agents: 2,
+        layers: vec![PIECE_BYTES],
+        piece_bytes,
+        registry,
+        ..Plan::default()
+    };
     let mut stage = Stage::start(plan).await;
     stage.make_home(0).await;
     let blob = stage.image.layers()[0].clone();
@@ -87,20 +117,33 @@ async fn a_leavers_lease_is_free_at_once() {
     let (way, path) = (stage.through(1), stage.blob_path(&blob.digest()));
     // The answer's head comes only with the first piece, or not at all.
     let client = tokio::spawn(async move { wire::get(&way, &path, &[]).await.status });
-    wait::until("the fetcher fetches", async || stage.sent(&blob).body_bytes > 0).await;
+    wait::until("the fetcher fetches", async || {
+        stage.sent(&blob).body_bytes > 0
+    })
+    .await;
     other.register(task, geometry, false).await;
     let answer = other.pull_piece(task, geometry).await;
-    assert!(matches!(answer, PullPieceResponse::Wait { .. }), "while it is being fetched: {answer:?}");
+    assert!(
+        matches!(answer, PullPieceResponse::Wait { .. }),
+        "while it is being fetched: {answer:?}"
+    );
 
     let told = Instant::now();
     signal(stage.agent(1).process_id(), Signal::TERM);
-    let lease = wait::within(FREE_WITHIN, "the lease is free", async || match other.pull_piece(task, geometry).await {
-        PullPieceResponse::Lease(lease) => Some(lease),
-        _ => None,
+    let lease = wait::within(FREE_WITHIN, "the lease is free", async || {
+        match other.pull_piece(task, geometry).await {
+            PullPieceResponse::Lease(lease) => Some(lease),
+            _ => None,
+        }
     })
     .await;
     assert!(lease.pieces.contains(PieceIndex(0)));
-    assert!(TcpStream::connect(stage.agent(1).addresses().admin).await.is_ok(), "the leaver was still there");
+    assert!(
+        TcpStream::connect(stage.agent(1).addresses().admin)
+            .await
+            .is_ok(),
+        "the leaver was still there"
+    );
     stage.agent_mut(1).stop().await;
     assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
     client.abort();

@@ -25,15 +25,27 @@ const ALICE: [(&str, &str); 2] = [("authorization", "Basic alice"), ("accept", M
 
 /// Agents, and a registry that lets alice in. What a tag means there is known for an hour.
 async fn start(agents: usize) -> (Stage, Origin) {
-    let mut stage = Stage::start(Plan { agents, layers: vec![64 * KIB], tls: false, ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents,
+        layers: vec![64 * KIB],
+        tls: false,
+        ..Plan::default()
+    })
+    .await;
     let store = Store::default();
     let answer = move |seen: &Seen| match seen.header("authorization") {
         Some("Basic alice") => store.answer(seen),
-        _ => Reply::Say(reply(401, &[("www-authenticate", "Basic realm=\"r\"")], b"")),
+        _ => Reply::Say(reply(
+            401,
+            &[("www-authenticate", "Basic realm=\"r\"")],
+            b"",
+        )),
     };
     let registry = stage.origin(answer).await;
     let policy = json!({"insecure_http": true, "tag_ttl": "1h"});
-    stage.restart_all(|config| config["registries"][registry.address.to_string()] = policy.clone()).await;
+    stage
+        .restart_all(|config| config["registries"][registry.address.to_string()] = policy.clone())
+        .await;
     (stage, registry)
 }
 
@@ -49,14 +61,23 @@ async fn push(way: &Way, tag: &str, number: &str) -> Bytes {
 
 /// How often the registry was asked with this method for the tag, or for manifests by digest.
 fn asked(registry: &Origin, method: &str, tag: bool) -> usize {
-    registry.seen().iter().filter(|seen| seen.method == method && (seen.path == TAG) == tag).count()
+    registry
+        .seen()
+        .iter()
+        .filter(|seen| seen.method == method && (seen.path == TAG) == tag)
+        .count()
 }
 
 async fn gets(stage: &Stage, to: SocketAddr, at: usize, manifest: &Bytes) {
     let answer = wire::get(&stage.way(at, to), TAG, &ALICE).await;
     let log = || stage.agent(at).log_tail();
     assert_eq!(answer.status, StatusCode::OK, "{at}: {}", log());
-    assert_eq!(answer.header("docker-content-digest"), digest("sha256", manifest), "{at}: {}", log());
+    assert_eq!(
+        answer.header("docker-content-digest"),
+        digest("sha256", manifest),
+        "{at}: {}",
+        log()
+    );
     assert_eq!(answer.header("content-type"), MANIFEST_TYPE);
     assert!(answer.whole().await == manifest, "{at}");
 }
@@ -71,10 +92,30 @@ async fn a_cluster_asks_for_a_tag_once_and_has_it_while_the_registry_is_down() {
     for at in 0..AGENTS {
         gets(&stage, to, at, &first).await;
     }
-    assert_eq!((asked(&registry, "HEAD", true), asked(&registry, "GET", true)), (1, 0), "{}", stage.logs());
-    assert_eq!(asked(&registry, "HEAD", false), AGENTS - 1, "each agent asks whether its client may have it");
-    assert_eq!(asked(&registry, "GET", false), 1, "the manifest leaves the registry once: {}", stage.logs());
-    assert_eq!(stage.sum("darter_tags_known_total").await, 2 * AGENTS as u64 - 1);
+    assert_eq!(
+        (
+            asked(&registry, "HEAD", true),
+            asked(&registry, "GET", true)
+        ),
+        (1, 0),
+        "{}",
+        stage.logs()
+    );
+    assert_eq!(
+        asked(&registry, "HEAD", false),
+        AGENTS - 1,
+        "each agent asks whether its client may have it"
+    );
+    assert_eq!(
+        asked(&registry, "GET", false),
+        1,
+        "the manifest leaves the registry once: {}",
+        stage.logs()
+    );
+    assert_eq!(
+        stage.sum("darter_tags_known_total").await,
+        2 * AGENTS as u64 - 1
+    );
 
     // It gives nobody what the registry would not, and a push through one agent is seen through all.
     for at in 0..AGENTS {
@@ -85,7 +126,15 @@ async fn a_cluster_asks_for_a_tag_once_and_has_it_while_the_registry_is_down() {
     for at in 0..AGENTS {
         gets(&stage, to, at, &second).await;
     }
-    assert_eq!((asked(&registry, "HEAD", true), asked(&registry, "GET", true)), (2, 0), "{}", stage.logs());
+    assert_eq!(
+        (
+            asked(&registry, "HEAD", true),
+            asked(&registry, "GET", true)
+        ),
+        (2, 0),
+        "{}",
+        stage.logs()
+    );
 
     // Also while the agents die one after the other, the tag's homes among them.
     registry.stop().await;
@@ -117,7 +166,11 @@ async fn a_tag_is_asked_for_anew_where_a_client_or_an_operator_says_so() {
     }
     let third = push(&Way::To(to, None), TAG, "3").await;
     gets(&stage, to, 1, &second).await;
-    let said = run(stage.agent(2), &["forget", &format!("{to}/team/app:latest")]).await;
+    let said = run(
+        stage.agent(2),
+        &["forget", &format!("{to}/team/app:latest")],
+    )
+    .await;
     assert!(said.status.success(), "{said:?}");
     for at in 0..3 {
         gets(&stage, to, at, &third).await;
@@ -131,32 +184,53 @@ async fn where_the_home_of_a_tag_does_not_answer_the_registry_is_asked_once() {
     let member = Arc::new(Member::join(&stage, 0).await);
     let dropped = Arc::new(AtomicUsize::new(0));
     let drops = dropped.clone();
-    let _serving = member.serve(move |member, Incoming { peer, mut stream, .. }| {
-        let drops = drops.clone();
-        async move {
-            match stream.receive::<Open>().await? {
-                Some(Open::Call(Call::AskTag { .. } | Call::TellTag { .. })) => {
-                    _ = drops.fetch_add(1, Ordering::SeqCst)
+    let _serving = member.serve(
+        move |member,
+              Incoming {
+                  peer, mut stream, ..
+              }| {
+            let drops = drops.clone();
+            async move {
+                match stream.receive::<Open>().await? {
+                    Some(Open::Call(Call::AskTag { .. } | Call::TellTag { .. })) => {
+                        _ = drops.fetch_add(1, Ordering::SeqCst)
+                    }
+                    Some(Open::Call(call)) => stream.send(&member.answer(peer, call).await).await?,
+                    _ => {}
                 }
-                Some(Open::Call(call)) => stream.send(&member.answer(peer, call).await).await?,
-                _ => {}
+                Ok(())
             }
-            Ok(())
-        }
-    });
+        },
+    );
     // Of two members each is home of about every other tag.
     let origin = format!("http://{}", registry.address);
-    let is_home = |number: &u32| member.is_home(TagId::new(&origin, "team/app", &format!("old-{number}")));
-    let path = format!("/v2/team/app/manifests/old-{}", (0..).find(is_home).unwrap());
+    let is_home =
+        |number: &u32| member.is_home(TagId::new(&origin, "team/app", &format!("old-{number}")));
+    let path = format!(
+        "/v2/team/app/manifests/old-{}",
+        (0..).find(is_home).unwrap()
+    );
     let manifest = push(&Way::To(registry.address, None), &path, "1").await;
     let way = stage.way(0, registry.address);
     for _ in 0..2 {
         let answer = wire::get(&way, &path, &ALICE).await;
         assert_eq!(answer.status, StatusCode::OK, "{}", stage.logs());
         assert!(answer.whole().await == manifest);
-        let asked = registry.seen().iter().filter(|seen| seen.path == path && seen.method != "PUT").count();
+        let asked = registry
+            .seen()
+            .iter()
+            .filter(|seen| seen.path == path && seen.method != "PUT")
+            .count();
         assert_eq!(asked, 1);
     }
-    assert_eq!(dropped.load(Ordering::SeqCst), 1, "it is not asked again at once");
-    assert_eq!(stage.sum("darter_isolations_total").await, 0, "and not blamed");
+    assert_eq!(
+        dropped.load(Ordering::SeqCst),
+        1,
+        "it is not asked again at once"
+    );
+    assert_eq!(
+        stage.sum("darter_isolations_total").await,
+        0,
+        "and not blamed"
+    );
 }

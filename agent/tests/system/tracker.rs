@@ -32,7 +32,11 @@ impl Node {
     fn start(mode: Mode, seeds: BTreeSet<SocketAddr>) -> Self {
         let keys = ClusterKeys::new("lab", &[[1; 32]]).unwrap();
         let member = Member::start(keys, Ipv4Addr::LOCALHOST.into(), mode, seeds);
-        let upstream = Settings { policies: [].into(), listeners: Vec::new(), local_hosts: BTreeSet::new() };
+        let upstream = Settings {
+            policies: [].into(),
+            listeners: Vec::new(),
+            local_hosts: BTreeSet::new(),
+        };
         let flights = Flights::new(Context {
             store: member.store.clone(),
             upstream: Arc::new(Upstream::new(upstream, member.metrics.clone()).unwrap()),
@@ -49,7 +53,11 @@ impl Node {
         });
         let stopping = CancellationToken::new();
         let members = (member.transport.clone(), member.gossip.roster());
-        let introductions = Arc::new(Introductions::new(members, "subject".to_owned(), Arc::default()));
+        let introductions = Arc::new(Introductions::new(
+            members,
+            "subject".to_owned(),
+            Arc::default(),
+        ));
         let (store, home) = (member.store.clone(), member.home.clone());
         let uploader = Uploader::new(
             store,
@@ -59,8 +67,13 @@ impl Node {
             Box::new(|_| Box::pin(async { Ok(()) })),
             member.metrics.clone(),
         );
-        let uploads = tokio::spawn(uploader.run(member.transport.clone(), stopping.clone(), PATIENCE));
-        Self { member, uploads, stopping }
+        let uploads =
+            tokio::spawn(uploader.run(member.transport.clone(), stopping.clone(), PATIENCE));
+        Self {
+            member,
+            uploads,
+            stopping,
+        }
     }
 
     fn subject(&self) -> (NodeId, GossipTracker) {
@@ -88,15 +101,24 @@ async fn the_gossip_tracker_conforms_over_tcp() {
 async fn conforms(modes: [Mode; 3]) {
     let first = Node::start(modes[0], BTreeSet::new());
     let seed = BTreeSet::from([first.member.gossip.local_addr()]);
-    let nodes = [first, Node::start(modes[1], seed.clone()), Node::start(modes[2], seed)];
+    let nodes = [
+        first,
+        Node::start(modes[1], seed.clone()),
+        Node::start(modes[2], seed),
+    ];
     for node in &nodes {
         node.member.meets(2).await;
     }
     let ids = nodes.each_ref().map(|node| node.member.id);
-    let mut subjects = Subjects { members: nodes.each_ref().map(Node::subject), home: ids[0] };
+    let mut subjects = Subjects {
+        members: nodes.each_ref().map(Node::subject),
+        home: ids[0],
+    };
     for (salt, home) in (1..).zip(ids) {
         subjects.home = home;
-        let outcome = tokio::time::timeout(PATIENCE, conformance::check(&subjects, salt)).await.expect("it ends");
+        let outcome = tokio::time::timeout(PATIENCE, conformance::check(&subjects, salt))
+            .await
+            .expect("it ends");
         assert_eq!(outcome, Ok(()), "with member {salt} as the home");
     }
     // A member that is gone is an error, not a wait.

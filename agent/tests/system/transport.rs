@@ -8,7 +8,11 @@ const OVER_TCP: &str = "darter_peer_received_over_bytes_total{transport=\"Tcp\"}
 const OVER_QUIC: &str = "darter_peer_received_over_bytes_total{transport=\"Quic\"}";
 
 fn plan() -> Plan {
-    Plan { agents: 3, layers: vec![6 * MIB, 24 * MIB], ..Plan::default() }
+    Plan {
+        agents: 3,
+        layers: vec![6 * MIB, 24 * MIB],
+        ..Plan::default()
+    }
 }
 
 /// Pieces over both transports, of all agents, after a cold pull by all of them.
@@ -16,7 +20,10 @@ async fn cold(stage: &Stage) -> (u64, u64) {
     stage.pull_all().await;
     assert_eq!(stage.sum("darter_peer_wrong_bytes_total").await, 0);
     let (tcp, quic) = (stage.sum(OVER_TCP).await, stage.sum(OVER_QUIC).await);
-    assert_eq!(tcp + quic, stage.sum("darter_peer_received_bytes_total").await);
+    assert_eq!(
+        tcp + quic,
+        stage.sum("darter_peer_received_bytes_total").await
+    );
     (tcp, quic)
 }
 
@@ -31,7 +38,11 @@ async fn pieces_go_over_tcp_by_themselves() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_goes_over_tcp_where_it_is_wanted() {
-    let stage = Stage::start(Plan { overrides: json!({"peer": {"transport": "tcp"}}), ..plan() }).await;
+    let stage = Stage::start(Plan {
+        overrides: json!({"peer": {"transport": "tcp"}}),
+        ..plan()
+    })
+    .await;
     let (tcp, quic) = cold(&stage).await;
     assert!(tcp > 4 * quic, "{tcp} over TCP, {quic} over QUIC");
 }
@@ -39,7 +50,9 @@ async fn everything_goes_over_tcp_where_it_is_wanted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_takes_quic_only_is_no_obstacle() {
     let mut stage = Stage::start(plan()).await;
-    stage.restart(0, &[], |config| config["peer"]["transport"] = json!("quic")).await;
+    stage
+        .restart(0, &[], |config| config["peer"]["transport"] = json!("quic"))
+        .await;
     stage.ready().await;
     cold(&stage).await;
     let quic_only = stage.agent(0);

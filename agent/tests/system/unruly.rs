@@ -36,7 +36,9 @@ impl Outcome {
     fn admits(self, came: &Came) -> bool {
         match self {
             Self::Right => *came == Came::Right,
-            Self::Refused(statuses) => matches!(came, Came::Status(status) if statuses.contains(status)),
+            Self::Refused(statuses) => {
+                matches!(came, Came::Status(status) if statuses.contains(status))
+            }
             Self::RightOrFailed => matches!(came, Came::Right | Came::Status(500 | 502 | 503)),
             Self::RightOrCut => matches!(came, Came::Right | Came::Cut),
             Self::Broken => matches!(came, Came::Cut | Came::Status(307 | 502 | 503)),
@@ -49,20 +51,47 @@ impl Outcome {
 async fn whatever_a_registry_does_nothing_wrong_is_kept_or_passed_for_right() {
     let stage = stage().await;
     let unruly = Unruly::start(&stage).await;
-    let faults = join_all(unruly.repositories.iter().map(|repository| run(&stage, &unruly, repository))).await.concat();
+    let faults = join_all(
+        unruly
+            .repositories
+            .iter()
+            .map(|repository| run(&stage, &unruly, repository)),
+    )
+    .await
+    .concat();
     assert!(faults.is_empty(), "{}\n{}", faults.join("\n"), stage.logs());
     // What the object store needs not know it was not told.
     let stored = unruly.storage.seen();
-    assert!(!stored.is_empty() && stored.iter().all(|seen| seen.header("authorization").is_none()));
-    let cached = || stage.agents().iter().map(|agent| checked(&agent.cache_dir().join("blobs"))).sum::<usize>();
-    wait::until("what was right is in both caches", async || cached() > CASES.len()).await;
+    assert!(
+        !stored.is_empty()
+            && stored
+                .iter()
+                .all(|seen| seen.header("authorization").is_none())
+    );
+    let cached = || {
+        stage
+            .agents()
+            .iter()
+            .map(|agent| checked(&agent.cache_dir().join("blobs")))
+            .sum::<usize>()
+    };
+    wait::until("what was right is in both caches", async || {
+        cached() > CASES.len()
+    })
+    .await;
 }
 
 /// Two agents that take whatever listens at the registry's address for a registry that speaks plain HTTP.
 pub(crate) async fn stage() -> Stage {
     let plain = json!({"insecure_http": true});
     let overrides = json!({"registries": {"{host}": plain, "localhost": plain}});
-    Stage::start(Plan { layers: vec![64 * KIB], tls: false, overrides, ..Plan::default() }).await
+    Stage::start(Plan {
+        layers: vec![64 * KIB],
+        tls: false,
+        overrides,
+        ..Plan::default()
+    })
+    .await
 }
 
 /// Pulls a blob through both agents at once, one of which was shown a manifest before, and again when the registry has
@@ -73,32 +102,58 @@ async fn run(stage: &Stage, unruly: &Unruly, repository: &Repository) -> Vec<Str
     let credential = format!("Bearer {}", case.name);
     let who = [("authorization", credential.as_str())];
     let listed = async {
-        assert_eq!(wire::get(&first, &repository.manifest_path(), &who).await.status, StatusCode::OK);
+        assert_eq!(
+            wire::get(&first, &repository.manifest_path(), &who)
+                .await
+                .status,
+            StatusCode::OK
+        );
         pull(repository, &first).await
     };
     let came = tokio::join!(listed, pull(repository, &second));
     let mut faults = Vec::new();
     for (at, came) in [(0, came.0), (1, came.1)] {
         if !case.outcome.admits(&came) {
-            faults.push(format!("{} through agent {at}: {came:?} instead of {:?}", case.name, case.outcome));
+            faults.push(format!(
+                "{} through agent {at}: {came:?} instead of {:?}",
+                case.name, case.outcome
+            ));
         }
     }
-    let asked = unruly.registry.seen().iter().filter(|seen| seen.path == repository.blob_path()).count();
-    println!("{:24} {:?} after {:?}, {asked} requests", case.name, case.outcome, started.elapsed());
+    let asked = unruly
+        .registry
+        .seen()
+        .iter()
+        .filter(|seen| seen.path == repository.blob_path())
+        .count();
+    println!(
+        "{:24} {:?} after {:?}, {asked} requests",
+        case.name,
+        case.outcome,
+        started.elapsed()
+    );
     if asked > case.requests_max {
         faults.push(format!("{}: {asked} requests", case.name));
     }
     repository.mend();
     for way in [&first, &second] {
         // A registry's no, or its wish to be left alone, is kept for some seconds.
-        wait::until(case.name, async || pull(repository, way).await == Came::Right).await;
+        wait::until(case.name, async || {
+            pull(repository, way).await == Came::Right
+        })
+        .await;
     }
     faults
 }
 
 async fn pull(repository: &Repository, way: &Way) -> Came {
     let credential = format!("Bearer {}", repository.case.name);
-    let reply = wire::get(way, &repository.blob_path(), &[("authorization", &credential)]).await;
+    let reply = wire::get(
+        way,
+        &repository.blob_path(),
+        &[("authorization", &credential)],
+    )
+    .await;
     if reply.status != StatusCode::OK {
         return Came::Status(reply.status.as_u16());
     }
@@ -126,10 +181,18 @@ pub(crate) fn checked(directory: &Path) -> usize {
             continue;
         }
         let name = path.file_name().unwrap().to_str().unwrap();
-        let algorithm = if name.len() == 128 { "sha512" } else { "sha256" };
+        let algorithm = if name.len() == 128 {
+            "sha512"
+        } else {
+            "sha256"
+        };
         let task = TaskId::blob(format!("{algorithm}:{name}").parse().unwrap());
         let content = task.content().unwrap();
-        assert_eq!(digest(content.algorithm(), &std::fs::read(&path).unwrap()), content.to_string(), "{task}");
+        assert_eq!(
+            digest(content.algorithm(), &std::fs::read(&path).unwrap()),
+            content.to_string(),
+            "{task}"
+        );
         count += 1;
     }
     count

@@ -15,7 +15,10 @@ async fn line(stage: &Stage, name: &str) -> String {
     assert_eq!(status, 200, "{text}");
     assert!(text.ends_with("readyz check passed\n"), "{text}");
     let about = |line: &&str| line[3..].split(' ').next() == Some(name);
-    text.lines().find(about).unwrap_or_else(|| panic!("{name} in {text}")).to_owned()
+    text.lines()
+        .find(about)
+        .unwrap_or_else(|| panic!("{name} in {text}"))
+        .to_owned()
 }
 
 async fn members(stage: &Stage) -> Vec<Value> {
@@ -24,29 +27,64 @@ async fn members(stage: &Stage) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_nobody_answers_says_so_and_serves() {
-    let mut stage = Stage::start(Plan { agents: 2, layers: vec![MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 2,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let other = *stage.agent(1).addresses();
-    assert!(line(&stage, "members").await.starts_with("[+]members ok: 1 beside"));
+    assert!(
+        line(&stage, "members")
+            .await
+            .starts_with("[+]members ok: 1 beside")
+    );
     assert_eq!(metric(stage.agent(0), "darter_alone").await, 0);
     let shown = members(&stage).await;
-    assert_eq!((&shown[0]["state"], &shown[1]["state"]), (&json!("me"), &json!("alive")), "{shown:?}");
-    assert_eq!((&shown[1]["peer"], &shown[1]["role"]), (&json!(other.peer), &json!("node")));
+    assert_eq!(
+        (&shown[0]["state"], &shown[1]["state"]),
+        (&json!("me"), &json!("alive")),
+        "{shown:?}"
+    );
+    assert_eq!(
+        (&shown[1]["peer"], &shown[1]["role"]),
+        (&json!(other.peer), &json!("node"))
+    );
 
     stage.agent_mut(1).stop().await;
-    wait::until("it is alone", async || metric(stage.agent(0), "darter_alone").await == 1).await;
+    wait::until("it is alone", async || {
+        metric(stage.agent(0), "darter_alone").await == 1
+    })
+    .await;
     let told = line(&stage, "members").await;
-    assert!(told.starts_with("[-]members ") && told.contains(&other.gossip.to_string()), "{told}");
-    assert_eq!(members(&stage).await[1..], [json!({"state": "silent", "gossip": other.gossip})]);
+    assert!(
+        told.starts_with("[-]members ") && told.contains(&other.gossip.to_string()),
+        "{told}"
+    );
+    assert_eq!(
+        members(&stage).await[1..],
+        [json!({"state": "silent", "gossip": other.gossip})]
+    );
     stage.pull([0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cache_without_room_is_told() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![3 * MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![3 * MIB],
+        ..Plan::default()
+    })
+    .await;
     stage.pull_all().await;
-    let (held, limit) =
-        (metric(stage.agent(0), "darter_cache_bytes").await, metric(stage.agent(0), "darter_cache_limit_bytes").await);
-    assert!(held >= stage.image.blob_bytes() && held < limit, "{held} of {limit}");
+    let (held, limit) = (
+        metric(stage.agent(0), "darter_cache_bytes").await,
+        metric(stage.agent(0), "darter_cache_limit_bytes").await,
+    );
+    assert!(
+        held >= stage.image.blob_bytes() && held < limit,
+        "{held} of {limit}"
+    );
     assert_eq!(metric(stage.agent(0), "darter_cache_usable").await, 1);
     assert!(line(&stage, "cache").await.starts_with("[+]cache ok: "));
 
@@ -55,25 +93,45 @@ async fn a_cache_without_room_is_told() {
         without_secret(config);
     };
     stage.restart_all(without_room).await;
-    wait::until("the cache has no room", async || metric(stage.agent(0), "darter_cache_usable").await == 0).await;
+    wait::until("the cache has no room", async || {
+        metric(stage.agent(0), "darter_cache_usable").await == 0
+    })
+    .await;
     let told = line(&stage, "cache").await;
-    assert!(told.starts_with("[-]cache ") && told.contains("cache.min_free"), "{told}");
+    assert!(
+        told.starts_with("[-]cache ") && told.contains("cache.min_free"),
+        "{told}"
+    );
     assert!(line(&stage, "secret").await.starts_with("[-]secret none"));
     stage.pull_all().await;
     let told = log(stage.agent(0));
-    assert_eq!(told.matches("no image is kept longer than it is pulled").count(), 1, "{told}");
+    assert_eq!(
+        told.matches("no image is kept longer than it is pulled")
+            .count(),
+        1,
+        "{told}"
+    );
 }
 
 /// One rule that says `direct` leaves all else to the registries as well.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_that_no_rule_sends_through_the_swarm_are_told_once() {
     let overrides = json!({"rules": [{"regex": "//other\\.example/", "direct": true}]});
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB, MIB], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB, MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     stage.pull_all().await;
     let told = log(stage.agent(0));
     let line = format!("blobs of {} come past the swarm", stage.registry.address());
     assert_eq!(
-        (told.matches(&line).count(), told.matches("every one of the rules is direct").count()),
+        (
+            told.matches(&line).count(),
+            told.matches("every one of the rules is direct").count()
+        ),
         (1, 1),
         "{told}"
     );
@@ -81,19 +139,46 @@ async fn blobs_that_no_rule_sends_through_the_swarm_are_told_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_runtime_that_never_asks_is_told() {
-    let mut stage = Stage::start(Plan { agents: 1, layers: vec![MIB], ..Plan::default() }).await;
+    let mut stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        ..Plan::default()
+    })
+    .await;
     let runtime = stage.cluster.directory().join("runtime");
     std::fs::create_dir_all(runtime.join("sha256")).unwrap();
-    stage.restart(0, &[], |config| config["cache"]["runtime_blobs"] = runtime.to_str().into()).await;
+    stage
+        .restart(0, &[], |config| {
+            config["cache"]["runtime_blobs"] = runtime.to_str().into()
+        })
+        .await;
     stage.ready().await;
-    assert!(line(&stage, "clients").await.starts_with("[+]clients ok: nobody has asked this agent yet"));
+    assert!(
+        line(&stage, "clients")
+            .await
+            .starts_with("[+]clients ok: nobody has asked this agent yet")
+    );
     for blob in stage.image.blobs() {
-        std::fs::write(runtime.join("sha256").join(blob.digest().hex()), blob.read(0..blob.length())).unwrap();
+        std::fs::write(
+            runtime.join("sha256").join(blob.digest().hex()),
+            blob.read(0..blob.length()),
+        )
+        .unwrap();
     }
-    wait::until("it is told", async || line(&stage, "clients").await.starts_with("[-]clients ")).await;
-    assert!(line(&stage, "clients").await.contains("darter node configure --pull IMAGE"));
+    wait::until("it is told", async || {
+        line(&stage, "clients").await.starts_with("[-]clients ")
+    })
+    .await;
+    assert!(
+        line(&stage, "clients")
+            .await
+            .contains("darter node configure --pull IMAGE")
+    );
     stage.pull_all().await;
-    assert_eq!(line(&stage, "clients").await, "[+]clients ok: this agent is asked");
+    assert_eq!(
+        line(&stage, "clients").await,
+        "[+]clients ok: this agent is asked"
+    );
 }
 
 /// It is not mounted yet, say, or answers with errors.
@@ -101,26 +186,50 @@ async fn a_runtime_that_never_asks_is_told() {
 async fn a_cache_without_a_disk_is_told_and_stops_nobody() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let overrides = json!({"cache": {"dir": file.path().join("cache")}});
-    let stage = Stage::start(Plan { agents: 1, layers: vec![MIB], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     stage.pull_all().await;
     let told = line(&stage, "cache").await;
-    assert!(told.starts_with("[-]cache ") && told.contains("os error 20"), "{told}");
+    assert!(
+        told.starts_with("[-]cache ") && told.contains("os error 20"),
+        "{told}"
+    );
 }
 
 /// Clients get their image, and nobody else has any part in it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_that_is_not_hijacked_is_told_once() {
     let overrides = json!({"hijack": {"hosts": ["elsewhere.example.org"]}});
-    let stage = Stage::start(Plan { agents: 1, layers: vec![12 * MIB], overrides, ..Plan::default() }).await;
+    let stage = Stage::start(Plan {
+        agents: 1,
+        layers: vec![12 * MIB],
+        overrides,
+        ..Plan::default()
+    })
+    .await;
     let host = stage.registry.address().to_string();
     // Who trusts the registry alone would not take the agent for it.
-    let client = Client { tls: Some(stage.authority.client().unwrap()), ..stage.client(0) };
+    let client = Client {
+        tls: Some(stage.authority.client().unwrap()),
+        ..stage.client(0)
+    };
     for _ in 0..2 {
         let (repository, tag) = (stage.image.repository(), stage.image.tag());
-        client.pull(repository, tag, &Transfer::default()).await.unwrap();
+        client
+            .pull(repository, tag, &Transfer::default())
+            .await
+            .unwrap();
     }
     let told = line(&stage, "tunnels").await;
-    assert!(told.starts_with("[-]tunnels ") && told.contains(&host) && told.contains("hijack.hosts"), "{told}");
+    assert!(
+        told.starts_with("[-]tunnels ") && told.contains(&host) && told.contains("hijack.hosts"),
+        "{told}"
+    );
     let line = format!("{host} is tunnelled unread, past the swarm: it is not in hijack.hosts");
     assert_eq!(log(stage.agent(0)).matches(&line).count(), 1);
     // The last words of TLS may come after the last byte of the image.

@@ -11,7 +11,11 @@ const ASK_EVERY: Duration = Duration::from_millis(20);
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Asks until there is an answer; fails the test after `within`, saying `what` did not happen.
-pub(crate) async fn within<T>(within: Duration, what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
+pub(crate) async fn within<T>(
+    within: Duration,
+    what: &str,
+    mut ask: impl AsyncFnMut() -> Option<T>,
+) -> T {
     let end = Instant::now() + within;
     loop {
         if let Some(answer) = ask().await {

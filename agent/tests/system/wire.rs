@@ -27,7 +27,11 @@ pub(crate) enum Way {
     /// Straight there, or to a mirror that is spoken to as if it were the registry. HTTPS where something is trusted.
     To(SocketAddr, Option<Arc<rustls::ClientConfig>>),
     /// Through a proxy, by CONNECT, then TLS.
-    Tunnel { proxy: SocketAddr, to: SocketAddr, tls: Arc<rustls::ClientConfig> },
+    Tunnel {
+        proxy: SocketAddr,
+        to: SocketAddr,
+        tls: Arc<rustls::ClientConfig>,
+    },
     /// Through a proxy that is given the whole URL.
     Absolute { proxy: SocketAddr, to: SocketAddr },
 }
@@ -59,13 +63,21 @@ pub(crate) async fn get(way: &Way, path: &str, headers: &[(&'static str, &str)])
 
 /// The `Authorization` that a token server gives for another.
 pub(crate) async fn token(way: &Way, path: &str, authorization: &str) -> String {
-    let answer = get(way, path, &[("authorization", authorization)]).await.whole().await;
+    let answer = get(way, path, &[("authorization", authorization)])
+        .await
+        .whole()
+        .await;
     let answer: serde_json::Value = serde_json::from_slice(&answer).unwrap();
     format!("Bearer {}", answer["token"].as_str().unwrap())
 }
 
 /// Any request without a body.
-pub(crate) async fn send(way: &Way, method: Method, path: &str, headers: &[(&'static str, &str)]) -> Reply {
+pub(crate) async fn send(
+    way: &Way,
+    method: Method,
+    path: &str,
+    headers: &[(&'static str, &str)],
+) -> Reply {
     send_body(way, method, path, headers, Bytes::new()).await
 }
 
@@ -94,19 +106,39 @@ pub(crate) async fn try_send(
         *request.method_mut() = method;
         *request.uri_mut() = uri.parse().unwrap();
         for (name, value) in headers {
-            request.headers_mut().append(*name, HeaderValue::try_from(*value).unwrap());
+            request
+                .headers_mut()
+                .append(*name, HeaderValue::try_from(*value).unwrap());
         }
         // Whoever says another host means it.
-        request.headers_mut().entry(http::header::HOST).or_insert(HeaderValue::try_from(host).unwrap());
-        let (head, body) = darter_common::http::send(stream, request).await?.into_parts();
-        Ok(Reply { status: head.status, headers: head.headers, body, certificate, _connection: head.extensions })
+        request
+            .headers_mut()
+            .entry(http::header::HOST)
+            .or_insert(HeaderValue::try_from(host).unwrap());
+        let (head, body) = darter_common::http::send(stream, request)
+            .await?
+            .into_parts();
+        Ok(Reply {
+            status: head.status,
+            headers: head.headers,
+            body,
+            certificate,
+            _connection: head.extensions,
+        })
     };
-    tokio::time::timeout(STALL_MAX, exchange).await.expect("an answer")
+    tokio::time::timeout(STALL_MAX, exchange)
+        .await
+        .expect("an answer")
 }
 
 async fn connect(way: &Way, path: &str) -> (Box<dyn Io>, Option<Vec<u8>>, String, String) {
     match way {
-        Way::To(address, None) => (Box::new(tcp(*address).await), None, path.to_owned(), address.to_string()),
+        Way::To(address, None) => (
+            Box::new(tcp(*address).await),
+            None,
+            path.to_owned(),
+            address.to_string(),
+        ),
         Way::To(address, Some(tls)) => {
             let (stream, certificate) = secure(tcp(*address).await, *address, tls).await;
             (stream, certificate, path.to_owned(), address.to_string())
@@ -117,9 +149,12 @@ async fn connect(way: &Way, path: &str) -> (Box<dyn Io>, Option<Vec<u8>>, String
             let (stream, certificate) = secure(stream, *to, tls).await;
             (stream, certificate, path.to_owned(), to.to_string())
         }
-        Way::Absolute { proxy, to } => {
-            (Box::new(tcp(*proxy).await), None, format!("http://{to}{path}"), to.to_string())
-        }
+        Way::Absolute { proxy, to } => (
+            Box::new(tcp(*proxy).await),
+            None,
+            format!("http://{to}{path}"),
+            to.to_string(),
+        ),
     }
 }
 
@@ -129,10 +164,21 @@ async fn tcp(address: SocketAddr) -> TcpStream {
     stream
 }
 
-async fn secure(stream: TcpStream, to: SocketAddr, tls: &Arc<rustls::ClientConfig>) -> (Box<dyn Io>, Option<Vec<u8>>) {
+async fn secure(
+    stream: TcpStream,
+    to: SocketAddr,
+    tls: &Arc<rustls::ClientConfig>,
+) -> (Box<dyn Io>, Option<Vec<u8>>) {
     let name = ServerName::IpAddress(to.ip().into());
-    let stream = TlsConnector::from(Arc::clone(tls)).connect(name, stream).await.unwrap();
-    let shown = stream.get_ref().1.peer_certificates().and_then(|chain| Some(chain.first()?.to_vec()));
+    let stream = TlsConnector::from(Arc::clone(tls))
+        .connect(name, stream)
+        .await
+        .unwrap();
+    let shown = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(|chain| Some(chain.first()?.to_vec()));
     (Box::new(stream), shown)
 }
 
@@ -143,7 +189,10 @@ pub(crate) async fn tunnel(proxy: SocketAddr, to: &str) -> (StatusCode, TcpStrea
 }
 
 /// The same on a connection that there is already.
-pub(crate) async fn ask_tunnel(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), to: &str) -> StatusCode {
+pub(crate) async fn ask_tunnel(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    to: &str,
+) -> StatusCode {
     let head = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
@@ -151,19 +200,29 @@ pub(crate) async fn ask_tunnel(stream: &mut (impl AsyncRead + AsyncWrite + Unpin
         // Byte by byte: what follows the head belongs to somebody else.
         answer.push(stream.read_u8().await.unwrap());
     }
-    std::str::from_utf8(&answer).unwrap().split(' ').nth(1).unwrap().parse().unwrap()
+    std::str::from_utf8(&answer)
+        .unwrap()
+        .split(' ')
+        .nth(1)
+        .unwrap()
+        .parse()
+        .unwrap()
 }
 
 impl Reply {
     /// A header's text; empty if it is missing.
     pub(crate) fn header(&self, name: &str) -> &str {
-        self.headers.get(name).map_or("", |value| value.to_str().unwrap())
+        self.headers
+            .get(name)
+            .map_or("", |value| value.to_str().unwrap())
     }
 
     /// The next bytes; `None` at the end, an error where the connection broke.
     pub(crate) async fn next(&mut self) -> Option<Result<Bytes, hyper::Error>> {
         loop {
-            let frame = tokio::time::timeout(STALL_MAX, self.body.frame()).await.expect("the body goes on")?;
+            let frame = tokio::time::timeout(STALL_MAX, self.body.frame())
+                .await
+                .expect("the body goes on")?;
             match frame.map(|frame| frame.into_data()) {
                 Ok(Ok(bytes)) => return Some(Ok(bytes)),
                 Ok(Err(_trailers)) => {}
@@ -178,8 +237,18 @@ impl Reply {
         loop {
             match self.next().await {
                 Some(Ok(more)) => bytes.extend_from_slice(&more),
-                Some(Err(_)) => return Ended { bytes: bytes.freeze(), cut: true },
-                None => return Ended { bytes: bytes.freeze(), cut: false },
+                Some(Err(_)) => {
+                    return Ended {
+                        bytes: bytes.freeze(),
+                        cut: true,
+                    };
+                }
+                None => {
+                    return Ended {
+                        bytes: bytes.freeze(),
+                        cut: false,
+                    };
+                }
             }
         }
     }
@@ -190,8 +259,18 @@ impl Reply {
         loop {
             match tokio::time::timeout(patience, self.next()).await {
                 Ok(Some(Ok(more))) => bytes.extend_from_slice(&more),
-                Ok(None) => return Ended { bytes: bytes.freeze(), cut: false },
-                Ok(Some(Err(_))) | Err(_) => return Ended { bytes: bytes.freeze(), cut: true },
+                Ok(None) => {
+                    return Ended {
+                        bytes: bytes.freeze(),
+                        cut: false,
+                    };
+                }
+                Ok(Some(Err(_))) | Err(_) => {
+                    return Ended {
+                        bytes: bytes.freeze(),
+                        cut: true,
+                    };
+                }
             }
         }
     }

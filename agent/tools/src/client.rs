@@ -60,7 +60,10 @@ impl Credentials {
     #[must_use]
     pub fn authorization(&self) -> String {
         let pair = format!("{}:{}", self.user, self.password);
-        format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair))
+        format!(
+            "Basic {}",
+            base64::engine::general_purpose::STANDARD.encode(pair)
+        )
     }
 }
 
@@ -134,40 +137,71 @@ impl Client {
     /// A client of the registry at `address` that goes there directly.
     #[must_use]
     pub fn direct(address: SocketAddr, tls: Option<Arc<rustls::ClientConfig>>) -> Self {
-        Self { host: address.ip().to_string(), port: address.port(), tls, proxy: None, credentials: None }
+        Self {
+            host: address.ip().to_string(),
+            port: address.port(),
+            tls,
+            proxy: None,
+            credentials: None,
+        }
     }
 
     /// The same client, through a proxy.
     #[must_use]
     pub fn through(&self, proxy: SocketAddr) -> Self {
-        Self { proxy: Some(proxy), ..self.clone() }
+        Self {
+            proxy: Some(proxy),
+            ..self.clone()
+        }
     }
 
     /// Pulls `repository:tag` and counts into `transfer` on the way.
     ///
     /// # Errors
     /// With the first thing that goes wrong; what else is on its way is dropped.
-    pub async fn pull(&self, repository: &str, tag: &str, transfer: &Transfer) -> Result<Pulled, PullError> {
+    pub async fn pull(
+        &self,
+        repository: &str,
+        tag: &str,
+        transfer: &Transfer,
+    ) -> Result<Pulled, PullError> {
         let started = Instant::now();
         let (config, layers) = self.manifest(repository, tag).await?;
         let blob_bytes = config.bytes + layers.iter().map(|layer| layer.bytes).sum::<u64>();
         transfer.expect(blob_bytes);
         self.blob(repository, &config, transfer).await?;
-        let fetches: Vec<_> = layers.iter().map(|layer| self.blob(repository, layer, transfer)).collect();
-        stream::iter(fetches).buffer_unordered(LAYERS_AT_ONCE).try_collect::<()>().await?;
-        Ok(Pulled { digests_checked: 1 + layers.len(), blob_bytes, elapsed: started.elapsed() })
+        let fetches: Vec<_> = layers
+            .iter()
+            .map(|layer| self.blob(repository, layer, transfer))
+            .collect();
+        stream::iter(fetches)
+            .buffer_unordered(LAYERS_AT_ONCE)
+            .try_collect::<()>()
+            .await?;
+        Ok(Pulled {
+            digests_checked: 1 + layers.len(),
+            blob_bytes,
+            elapsed: started.elapsed(),
+        })
     }
 
     /// Sends one request on a connection of its own and collects the answer, whatever its status.
     ///
     /// # Errors
     /// If there is no answer, or it is larger than 4 MiB.
-    pub async fn request(&self, method: Method, path: &str, headers: HeaderMap) -> Result<Response<Bytes>, PullError> {
+    pub async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: HeaderMap,
+    ) -> Result<Response<Bytes>, PullError> {
         let mut answer = self.ask(method, path, headers).await?;
         let mut body = BytesMut::new();
         while let Some(bytes) = next_bytes(&mut answer, path).await? {
             if body.len() + bytes.len() > SMALL_BODY_BYTES_MAX {
-                return Err(anyhow::anyhow!("{path} is larger than {SMALL_BODY_BYTES_MAX} bytes").into());
+                return Err(
+                    anyhow::anyhow!("{path} is larger than {SMALL_BODY_BYTES_MAX} bytes").into(),
+                );
             }
             body.extend_from_slice(&bytes);
         }
@@ -182,20 +216,45 @@ impl Client {
             bail!("{path} was answered {}", reply.status());
         }
         let digest = Digest::Sha256(Sha256::digest(reply.body()).into());
-        let named = reply.headers().get("docker-content-digest").and_then(|named| named.to_str().ok());
+        let named = reply
+            .headers()
+            .get("docker-content-digest")
+            .and_then(|named| named.to_str().ok());
         if named != Some(digest.to_string().as_str()) {
-            bail!("the manifest is wrong: it is {digest}, not {}", named.unwrap_or("named in the head"));
+            bail!(
+                "the manifest is wrong: it is {digest}, not {}",
+                named.unwrap_or("named in the head")
+            );
         }
-        let manifest: Manifest = serde_json::from_slice(reply.body()).context("the manifest is wrong")?;
+        let manifest: Manifest =
+            serde_json::from_slice(reply.body()).context("the manifest is wrong")?;
         let wanted = |blob: &Entry| {
-            let digest = blob.digest.parse::<Digest>().context("the manifest is wrong")?;
-            anyhow::Ok(Wanted { digest, bytes: blob.size })
+            let digest = blob
+                .digest
+                .parse::<Digest>()
+                .context("the manifest is wrong")?;
+            anyhow::Ok(Wanted {
+                digest,
+                bytes: blob.size,
+            })
         };
         let layers: anyhow::Result<Vec<Wanted>> = manifest.layers.iter().map(wanted).collect();
-        Ok((wanted(&manifest.config.context("the manifest is that of no image")?)?, layers?))
+        Ok((
+            wanted(
+                &manifest
+                    .config
+                    .context("the manifest is that of no image")?,
+            )?,
+            layers?,
+        ))
     }
 
-    async fn blob(&self, repository: &str, wanted: &Wanted, transfer: &Transfer) -> anyhow::Result<()> {
+    async fn blob(
+        &self,
+        repository: &str,
+        wanted: &Wanted,
+        transfer: &Transfer,
+    ) -> anyhow::Result<()> {
         let path = format!("/v2/{repository}/blobs/{}", wanted.digest);
         let mut answer = self.ask(Method::GET, &path, HeaderMap::new()).await?;
         if answer.status() != StatusCode::OK {
@@ -211,24 +270,38 @@ impl Client {
         let got = hash.finalize();
         if *got != *wanted.digest.as_bytes() || came != wanted.bytes {
             let (digest, got) = (wanted.digest, hex(&got));
-            bail!("{digest} came with {came} bytes that hash to {}:{got}", digest.algorithm());
+            bail!(
+                "{digest} came with {came} bytes that hash to {}:{got}",
+                digest.algorithm()
+            );
         }
         Ok(())
     }
 
-    async fn ask(&self, method: Method, path: &str, headers: HeaderMap) -> anyhow::Result<Response<Incoming>> {
+    async fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        headers: HeaderMap,
+    ) -> anyhow::Result<Response<Incoming>> {
         let to = match self.host.parse::<Ipv6Addr>() {
             Ok(address) => format!("[{address}]:{}", self.port),
             Err(_) => format!("{}:{}", self.host, self.port),
         };
         // A proxy that takes the request itself is told the whole address.
         let is_told = self.proxy.is_some() && self.tls.is_none();
-        let uri = if is_told { format!("http://{to}{path}") } else { path.to_owned() };
+        let uri = if is_told {
+            format!("http://{to}{path}")
+        } else {
+            path.to_owned()
+        };
         let mut request = Request::builder().method(method).uri(uri).header(HOST, &to);
         if let Some(credentials) = &self.credentials {
             request = request.header(AUTHORIZATION, credentials.authorization());
         }
-        let mut request = request.body(Empty::<Bytes>::new()).context("a request cannot be made")?;
+        let mut request = request
+            .body(Empty::<Bytes>::new())
+            .context("a request cannot be made")?;
         request.headers_mut().extend(headers);
         let stream = connect::open(self, &to).await?;
         match timeout(HEAD_MAX, send(stream, request)).await {
@@ -244,7 +317,10 @@ async fn next_bytes(answer: &mut Response<Incoming>, path: &str) -> anyhow::Resu
         let Ok(frame) = timeout(STALL_MAX, answer.body_mut().frame()).await else {
             bail!("nothing came for {STALL_MAX:?} from {path}");
         };
-        let Some(frame) = frame.transpose().with_context(|| format!("the connection broke at {path}"))? else {
+        let Some(frame) = frame
+            .transpose()
+            .with_context(|| format!("the connection broke at {path}"))?
+        else {
             return Ok(None);
         };
         // Trailers are none of a blob's bytes.

@@ -71,7 +71,12 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { agents: 3, size_bytes: SIZE_BYTES, json: false, stay: false }
+        Self {
+            agents: 3,
+            size_bytes: SIZE_BYTES,
+            json: false,
+            stay: false,
+        }
     }
 }
 
@@ -97,10 +102,19 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>>
             // An error brings the log of the agent that is to blame; a wrong figure has no culprit yet.
             if report.as_ref().is_ok_and(|report| !report.ok()) {
                 for agent in cluster.agents() {
-                    let _ = writeln!(std::io::stderr(), "{} wrote at last:\n{}", agent.name(), agent.log_tail());
+                    let _ = writeln!(
+                        std::io::stderr(),
+                        "{} wrote at last:\n{}",
+                        agent.name(),
+                        agent.log_tail()
+                    );
                 }
             }
-            if let Some(agent) = cluster.agents().first().filter(|_| options.stay && report.is_ok()) {
+            if let Some(agent) = cluster
+                .agents()
+                .first()
+                .filter(|_| options.stay && report.is_ok())
+            {
                 say(
                     style,
                     &format!(
@@ -111,7 +125,10 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>>
                 );
                 interrupted.await;
             }
-            cluster.stop().await.context("cannot remove the agents' files")?;
+            cluster
+                .stop()
+                .await
+                .context("cannot remove the agents' files")?;
         }
         let report = report?;
         if options.json {
@@ -119,18 +136,30 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>>
                 let _ = writeln!(std::io::stderr(), "WRONG: {problem}");
             }
         }
-        let text = if options.json { report.json() + "\n" } else { report.to_string() };
-        std::io::stdout().write_all(text.as_bytes()).context("cannot write the report")?;
+        let text = if options.json {
+            report.json() + "\n"
+        } else {
+            report.to_string()
+        };
+        std::io::stdout()
+            .write_all(text.as_bytes())
+            .context("cannot write the report")?;
         Ok(report.ok())
     })
 }
 
 /// Everything up to the report. The cluster is left in `running`, whatever happens.
-async fn perform(options: Options, style: Style, running: &mut Option<Cluster>) -> anyhow::Result<Report> {
+async fn perform(
+    options: Options,
+    style: Style,
+    running: &mut Option<Cluster>,
+) -> anyhow::Result<Report> {
     enough_space(&options)?;
     let program = std::env::current_exe().context("cannot find this program's own file")?;
     say(style, "making an image of five layers");
-    let image = tokio::task::spawn_blocking(move || Image::demo(options.size_bytes)).await.context(BROKEN)?;
+    let image = tokio::task::spawn_blocking(move || Image::demo(options.size_bytes))
+        .await
+        .context(BROKEN)?;
     let subnet = Subnet::claim().context("cannot find loopback addresses")?;
     let host = subnet.registry().to_string();
     let authority = Authority::new("darter demo registry", &[&host])?;
@@ -140,11 +169,24 @@ async fn perform(options: Options, style: Style, running: &mut Option<Cluster>) 
         ..registry::Options::default()
     };
     let registry = Registry::start(std::slice::from_ref(&image), serving).await?;
-    let upstream =
-        Upstream { address: registry.address(), authority_pem: Some(authority.certificate_pem().to_owned()) };
-    say(style, &format!("registry at https://{}, starting {} agents", registry.address(), options.agents));
-    let agents =
-        cluster::Options { agents: options.agents, program, registry: upstream, overrides: serde_json::Value::Null };
+    let upstream = Upstream {
+        address: registry.address(),
+        authority_pem: Some(authority.certificate_pem().to_owned()),
+    };
+    say(
+        style,
+        &format!(
+            "registry at https://{}, starting {} agents",
+            registry.address(),
+            options.agents
+        ),
+    );
+    let agents = cluster::Options {
+        agents: options.agents,
+        program,
+        registry: upstream,
+        overrides: serde_json::Value::Null,
+    };
     let cluster = running.insert(Cluster::start(&agents, &subnet)?);
     cluster.ready(READY_MAX).await?;
     let report = observe(cluster, &registry, &image, style).await;
@@ -153,9 +195,21 @@ async fn perform(options: Options, style: Style, running: &mut Option<Cluster>) 
 }
 
 /// Pulls cold and warm, and asks everybody what came from where.
-async fn observe(cluster: &Cluster, registry: &Registry, image: &Image, style: Style) -> anyhow::Result<Report> {
+async fn observe(
+    cluster: &Cluster,
+    registry: &Registry,
+    image: &Image,
+    style: Style,
+) -> anyhow::Result<Report> {
     let (agents, address) = (cluster.agents(), registry.address());
-    say(style, &format!("pulling {}:{} through every agent at once", image.repository(), image.tag()));
+    say(
+        style,
+        &format!(
+            "pulling {}:{} through every agent at once",
+            image.repository(),
+            image.tag()
+        ),
+    );
     let cold = pull_through_all(agents, address, image, style).await?;
     let (sources, sent) = settled(agents, registry).await?;
     say(style, "pulling again");
@@ -196,7 +250,10 @@ async fn pull_through_all(
             start.wait().await;
             let started = Instant::now();
             let pulled = client.pull(&repository, &tag, &transfer).await;
-            Outcome { elapsed: started.elapsed(), failure: pulled.err().map(|error| chain(&error)) }
+            Outcome {
+                elapsed: started.elapsed(),
+                failure: pulled.err().map(|error| chain(&error)),
+            }
         }))
     });
     // Collected first, so that all of them run before the first is waited for.
@@ -214,7 +271,10 @@ async fn settled(agents: &[Agent], registry: &Registry) -> anyhow::Result<(Vec<S
         for agent in agents {
             // The metric is what operators see, so it is the one that is held against the registry's count.
             let registry_bytes = agent.metric("darter_registry_received_bytes_total").await?;
-            sources.push(Sources { registry_bytes, ..agent.sources().await? });
+            sources.push(Sources {
+                registry_bytes,
+                ..agent.sources().await?
+            });
         }
         let sent = registry.stats();
         let read: u64 = sources.iter().map(|source| source.registry_bytes).sum();
@@ -229,8 +289,12 @@ async fn settled(agents: &[Agent], registry: &Registry) -> anyhow::Result<(Vec<S
 fn by_name(agents: &[Agent], peers: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
     let mut named = BTreeMap::new();
     for (peer, bytes) in peers {
-        let known = agents.iter().find(|agent| agent.addresses().peer.to_string() == peer);
-        *named.entry(known.map_or(peer, |agent| agent.name().to_owned())).or_insert(0) += bytes;
+        let known = agents
+            .iter()
+            .find(|agent| agent.addresses().peer.to_string() == peer);
+        *named
+            .entry(known.map_or(peer, |agent| agent.name().to_owned()))
+            .or_insert(0) += bytes;
     }
     named
 }
@@ -240,10 +304,15 @@ fn enough_space(options: &Options) -> anyhow::Result<()> {
     let directory = std::env::temp_dir();
     let disk = rustix::fs::statvfs(&directory).context("cannot ask the disk for its free space")?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let needed = options.size_bytes.saturating_mul(options.agents as u64).saturating_add(SPARE_BYTES);
+    let needed = options
+        .size_bytes
+        .saturating_mul(options.agents as u64)
+        .saturating_add(SPARE_BYTES);
     if free < needed {
         let directory = directory.display();
-        bail!("the caches take {needed} bytes in {directory}, where {free} are free; TMPDIR names another");
+        bail!(
+            "the caches take {needed} bytes in {directory}, where {free} are free; TMPDIR names another"
+        );
     }
     Ok(())
 }
@@ -277,8 +346,24 @@ mod tests {
 
     #[test]
     fn an_image_larger_than_the_disk_is_refused() {
-        let refused = enough_space(&Options { size_bytes: u64::MAX, ..Options::default() }).unwrap_err();
-        assert!(refused.to_string().starts_with(&format!("the caches take {} bytes in ", u64::MAX)), "{refused}");
-        assert!(enough_space(&Options { size_bytes: 0, agents: 1, json: true }).is_ok());
+        let refused = enough_space(&Options {
+            size_bytes: u64::MAX,
+            ..Options::default()
+        })
+        .unwrap_err();
+        assert!(
+            refused
+                .to_string()
+                .starts_with(&format!("the caches take {} bytes in ", u64::MAX)),
+            "{refused}"
+        );
+        assert!(
+            enough_space(&Options {
+                size_bytes: 0,
+                agents: 1,
+                json: true
+            })
+            .is_ok()
+        );
     }
 }

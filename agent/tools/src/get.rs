@@ -82,7 +82,8 @@ impl<'a> Call<'a> {
         let total = options.totallimit.filter(|total| *total > 0);
         let share = total.map(|total| {
             let home = home(options)?;
-            Share::join(&home, total).with_context(|| format!("cannot share --totallimit in {}", home.display()))
+            Share::join(&home, total)
+                .with_context(|| format!("cannot share --totallimit in {}", home.display()))
         });
         let agent = match &options.agent {
             _ if is_own_way(options) => Err(Straight::Asked),
@@ -91,7 +92,14 @@ impl<'a> Call<'a> {
         };
         let limits = Limits::new(options.locallimit.unwrap_or(0), share.transpose()?);
         let headers = options.headers_for(source, caller)?;
-        Ok(Self { options, headers, expected: options.expected(), upstream, agent, limits })
+        Ok(Self {
+            options,
+            headers,
+            expected: options.expected(),
+            upstream,
+            agent,
+            limits,
+        })
     }
 
     /// The agent is not to be asked.
@@ -107,10 +115,16 @@ impl<'a> Call<'a> {
         meter: &Meter,
         tell: &(dyn Fn(&Event<'_>) + Sync),
     ) -> Result<Got, Failure> {
-        let uri: Uri = url.as_str().parse().map_err(|error: http::uri::InvalidUri| {
-            let trouble = ask::Trouble::Broken(format!("the URL cannot be asked for: {error}"));
-            Failure::Source { straight: Straight::Asked, trouble }
-        })?;
+        let uri: Uri = url
+            .as_str()
+            .parse()
+            .map_err(|error: http::uri::InvalidUri| {
+                let trouble = ask::Trouble::Broken(format!("the URL cannot be asked for: {error}"));
+                Failure::Source {
+                    straight: Straight::Asked,
+                    trouble,
+                }
+            })?;
         let transfer = Transfer {
             url: &uri,
             headers: self.headers.clone(),
@@ -135,8 +149,16 @@ fn is_own_way(options: &Options) -> bool {
 
 /// The folder that calls share.
 fn home(options: &Options) -> anyhow::Result<PathBuf> {
-    let own = || std::env::home_dir().filter(|home| !home.as_os_str().is_empty()).map(|home| home.join(HOME));
-    options.home.clone().or_else(own).context("there is no home folder: name one with --home")
+    let own = || {
+        std::env::home_dir()
+            .filter(|home| !home.as_os_str().is_empty())
+            .map(|home| home.join(HOME))
+    };
+    options
+        .home
+        .clone()
+        .or_else(own)
+        .context("there is no home folder: name one with --home")
 }
 
 /// Does `work` until it is done, its time is over, or somebody ends it.
@@ -169,7 +191,9 @@ fn warnings(options: &Options) -> Vec<&'static str> {
         lines.push("WARNING: --insecure: whoever answers is believed, and may read what is sent and change what comes");
     }
     if is_own_way(options) && options.agent != Agent::None {
-        lines.push("going past the agent: --cacerts and --insecure are about this call's own connections");
+        lines.push(
+            "going past the agent: --cacerts and --insecure are about this call's own connections",
+        );
     }
     lines
 }
@@ -177,7 +201,12 @@ fn warnings(options: &Options) -> Vec<&'static str> {
 /// `darter get`.
 pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
     Box::pin(async move {
-        let GetArgs { source, options, recursive, quiet } = args;
+        let GetArgs {
+            source,
+            options,
+            recursive,
+            quiet,
+        } = args;
         for line in warnings(options) {
             terminal::complain(line);
         }
@@ -217,13 +246,21 @@ async fn one(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode {
 
 /// Where a file is to stand.
 fn target(output: Option<&Path>, url: &Url) -> anyhow::Result<Target> {
-    let path = output.map(Path::to_owned).or_else(|| name::of(url).map(PathBuf::from));
+    let path = output
+        .map(Path::to_owned)
+        .or_else(|| name::of(url).map(PathBuf::from));
     let path = path.context("the URL names no file: say where it is to stand, with -o FILE")?;
     Ok(Target::new(&path)?)
 }
 
 /// Gets one file, shows how far it is, and gives the line that is its result.
-async fn show(call: &mut Call<'_>, url: &Url, target: &Target, style: Style, meter: &Meter) -> Result<String, Failure> {
+async fn show(
+    call: &mut Call<'_>,
+    url: &Url,
+    target: &Target,
+    style: Style,
+    meter: &Meter,
+) -> Result<String, Failure> {
     let started = Instant::now();
     let progress = Progress::new(style, meter);
     let tell = |event: &Event<'_>| {
@@ -231,7 +268,9 @@ async fn show(call: &mut Call<'_>, url: &Url, target: &Target, style: Style, met
             progress.say(&line);
         }
     };
-    let got = progress.during(call.fetch(url, target, meter, &tell)).await?;
+    let got = progress
+        .during(call.fetch(url, target, meter, &tell))
+        .await?;
     Ok(result(target, got, started.elapsed(), meter))
 }
 
@@ -240,15 +279,23 @@ fn told(event: &Event<'_>) -> Option<String> {
     Some(match event {
         Event::Left(Straight::Unreached, _) | Event::Agent(_) | Event::Source => return None,
         Event::Left(_, trouble) => format!("{trouble}; going to the source"),
-        Event::Anew => "what was here is of another version, or cannot be told from one: beginning again".to_owned(),
+        Event::Anew => {
+            "what was here is of another version, or cannot be told from one: beginning again"
+                .to_owned()
+        }
         Event::GoneOn(bytes) => format!("going on behind the {} that are here", size(*bytes)),
         Event::Again(trouble) => format!("{trouble}; trying again"),
     })
 }
 
 fn result(target: &Target, got: Got, took: Duration, meter: &Meter) -> String {
-    let way = match (got.straight, meter.received().and_then(progress::Received::share)) {
-        (Some(Straight::Broken | Straight::Wrong), _) => "the last of it from the source".to_owned(),
+    let way = match (
+        got.straight,
+        meter.received().and_then(progress::Received::share),
+    ) {
+        (Some(Straight::Broken | Straight::Wrong), _) => {
+            "the last of it from the source".to_owned()
+        }
         (Some(_), _) => "from the source".to_owned(),
         (None, Some(share)) => format!("{share} % from peers"),
         (None, None) => "through the agent".to_owned(),
@@ -261,11 +308,18 @@ fn result(target: &Target, got: Got, took: Duration, meter: &Meter) -> String {
 fn with_rest(error: &str, meter: &Meter) -> String {
     match meter.kept() {
         0 => error.to_owned(),
-        bytes => format!("{error}; the same command goes on behind the {} that have come", size(bytes)),
+        bytes => format!(
+            "{error}; the same command goes on behind the {} that have come",
+            size(bytes)
+        ),
     }
 }
 
 /// Bytes as people read them, few ones exactly.
 fn size(bytes: u64) -> String {
-    if bytes < 1024 { format!("{bytes} bytes") } else { Size(bytes).to_string() }
+    if bytes < 1024 {
+        format!("{bytes} bytes")
+    } else {
+        Size(bytes).to_string()
+    }
 }

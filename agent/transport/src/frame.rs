@@ -64,7 +64,10 @@ enum RecvHalf {
 
 impl Stream {
     pub(super) fn quic(send: quinn::SendStream, receive: quinn::RecvStream, link: Use) -> Self {
-        Self::new(SendHalf::Quic(send, link.clone()), RecvHalf::Quic(receive, link))
+        Self::new(
+            SendHalf::Quic(send, link.clone()),
+            RecvHalf::Quic(receive, link),
+        )
     }
 
     pub(super) fn tcp(send: tcp::SendHalf, receive: tcp::RecvHalf) -> Self {
@@ -73,8 +76,16 @@ impl Stream {
 
     fn new(send: SendHalf, receive: RecvHalf) -> Self {
         Self {
-            sender: Sender { half: send, pending: Default::default(), whole: true },
-            receiver: Receiver { half: receive, partial: BytesMut::new(), body: None },
+            sender: Sender {
+                half: send,
+                pending: Default::default(),
+                whole: true,
+            },
+            receiver: Receiver {
+                half: receive,
+                partial: BytesMut::new(),
+                body: None,
+            },
         }
     }
 
@@ -97,7 +108,11 @@ impl Stream {
     }
 
     /// Sends a frame and raw bytes behind it, and ends the sending direction; see [`Sender::send_last`].
-    pub async fn send_last_with<T: Serialize + Sync>(&mut self, message: &T, bytes: Bytes) -> Result<(), NetError> {
+    pub async fn send_last_with<T: Serialize + Sync>(
+        &mut self,
+        message: &T,
+        bytes: Bytes,
+    ) -> Result<(), NetError> {
         self.sender.push([encode(message)?, bytes], true).await
     }
 
@@ -136,7 +151,13 @@ impl Stream {
 
     /// The two directions, to be used by two tasks.
     pub fn split(self) -> (Sender, Receiver) {
-        (Sender { whole: false, ..self.sender }, self.receiver)
+        (
+            Sender {
+                whole: false,
+                ..self.sender
+            },
+            self.receiver,
+        )
     }
 }
 
@@ -259,7 +280,9 @@ impl Receiver {
             let more = match &mut self.half {
                 RecvHalf::Quic(stream, _) => {
                     let chunk = stream.read_chunk(wanted, true).await?;
-                    chunk.map(|chunk| self.partial.extend_from_slice(&chunk.bytes)).is_some()
+                    chunk
+                        .map(|chunk| self.partial.extend_from_slice(&chunk.bytes))
+                        .is_some()
                 }
                 RecvHalf::Tcp(half) => half.read(&mut self.partial, wanted).await?,
             };
@@ -282,7 +305,8 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, NetError> {
 
 /// A frame with its length in front.
 pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, NetError> {
-    let mut frame = postcard::to_extend(message, vec![0; HEADER_BYTES]).map_err(|_| NetError::Malformed)?;
+    let mut frame =
+        postcard::to_extend(message, vec![0; HEADER_BYTES]).map_err(|_| NetError::Malformed)?;
     let bytes = frame.len() - HEADER_BYTES;
     if bytes > FRAME_BYTES_MAX {
         return Err(NetError::FrameTooLong { bytes });

@@ -61,19 +61,29 @@ pub enum Refusal {
 
 pub(super) fn certify(node: &NodeKey) -> Result<Credentials, CertifyError> {
     let pkcs8 = PrivatePkcs8KeyDer::from(node.pkcs8().map_err(|_| CertifyError)?);
-    let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519).map_err(|_| CertifyError)?;
+    let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)
+        .map_err(|_| CertifyError)?;
     let certificate = envelope(&node.signer(), &pair)?;
-    Ok(Credentials { certificate, key: PrivateKeyDer::Pkcs8(pkcs8) })
+    Ok(Credentials {
+        certificate,
+        key: PrivateKeyDer::Pkcs8(pkcs8),
+    })
 }
 
 /// A certificate for `pair` that claims the epoch and tag of `signer`.
-fn envelope(signer: &Signer, pair: &rcgen::KeyPair) -> Result<CertificateDer<'static>, CertifyError> {
+fn envelope(
+    signer: &Signer,
+    pair: &rcgen::KeyPair,
+) -> Result<CertificateDer<'static>, CertifyError> {
     let mut content = vec![OCTET_STRING, MEMBERSHIP_BYTES as u8];
     content.extend_from_slice(&signer.epoch.to_le_bytes());
     content.extend_from_slice(&signer.tag);
     let mut params = rcgen::CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
-    params.custom_extensions = vec![rcgen::CustomExtension::from_oid_content(&MEMBERSHIP_OID, content)];
+    params.custom_extensions = vec![rcgen::CustomExtension::from_oid_content(
+        &MEMBERSHIP_OID,
+        content,
+    )];
     Ok(params.self_signed(pair).map_err(|_| CertifyError)?.into())
 }
 
@@ -90,7 +100,11 @@ pub(super) fn member(
         return Err(Refusal::Unreadable);
     }
     let signer = claim(certificate)?;
-    if keys.accepts(&signer) { Ok(signer) } else { Err(Refusal::NotAMember) }
+    if keys.accepts(&signer) {
+        Ok(signer)
+    } else {
+        Err(Refusal::NotAMember)
+    }
 }
 
 /// What a certificate claims, unchecked.
@@ -103,21 +117,35 @@ pub(super) fn claim(certificate: &CertificateDer<'_>) -> Result<Signer, Refusal>
     if subject.algorithm.algorithm != OID_SIG_ED25519 || subject.algorithm.parameters.is_some() {
         return Err(Refusal::KeyType);
     }
-    let public_key = subject.subject_public_key.data.as_ref().try_into().map_err(|_| Refusal::KeyType)?;
+    let public_key = subject
+        .subject_public_key
+        .data
+        .as_ref()
+        .try_into()
+        .map_err(|_| Refusal::KeyType)?;
 
     let oid = Oid::from(&MEMBERSHIP_OID).map_err(|_| Refusal::NoMembership)?;
-    let extension = parsed.get_extension_unique(&oid).ok().flatten().ok_or(Refusal::NoMembership)?;
+    let extension = parsed
+        .get_extension_unique(&oid)
+        .ok()
+        .flatten()
+        .ok_or(Refusal::NoMembership)?;
     let [OCTET_STRING, length, membership @ ..] = extension.value else {
         return Err(Refusal::NoMembership);
     };
-    let membership: [u8; MEMBERSHIP_BYTES] = membership.try_into().map_err(|_| Refusal::NoMembership)?;
+    let membership: [u8; MEMBERSHIP_BYTES] =
+        membership.try_into().map_err(|_| Refusal::NoMembership)?;
     if usize::from(*length) != MEMBERSHIP_BYTES {
         return Err(Refusal::NoMembership);
     }
     let (mut epoch, mut tag) = ([0; 8], [0; 16]);
     epoch.copy_from_slice(&membership[..8]);
     tag.copy_from_slice(&membership[8..]);
-    Ok(Signer { public_key, epoch: u64::from_le_bytes(epoch), tag })
+    Ok(Signer {
+        public_key,
+        epoch: u64::from_le_bytes(epoch),
+        tag,
+    })
 }
 
 /// Ways to show something else than one's own certificate.
@@ -129,15 +157,24 @@ pub(super) mod forge {
     /// The key of `node` in a certificate that claims the epoch and tag of `claimed`.
     pub(crate) fn with_tag_of(node: &NodeKey, claimed: &Signer) -> Credentials {
         let honest = certify(node).unwrap();
-        let PrivateKeyDer::Pkcs8(pkcs8) = &honest.key else { unreachable!("keys are PKCS#8") };
-        let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(pkcs8, &rcgen::PKCS_ED25519).unwrap();
+        let PrivateKeyDer::Pkcs8(pkcs8) = &honest.key else {
+            unreachable!("keys are PKCS#8")
+        };
+        let pair =
+            rcgen::KeyPair::from_pkcs8_der_and_sign_algo(pkcs8, &rcgen::PKCS_ED25519).unwrap();
         let certificate = envelope(claimed, &pair).unwrap();
-        Credentials { certificate, key: honest.key }
+        Credentials {
+            certificate,
+            key: honest.key,
+        }
     }
 
     /// The certificate of `victim` with the private key of `node`.
     pub(crate) fn with_certificate_of(node: &NodeKey, victim: &NodeKey) -> Credentials {
-        Credentials { certificate: certify(victim).unwrap().certificate, key: certify(node).unwrap().key }
+        Credentials {
+            certificate: certify(victim).unwrap().certificate,
+            key: certify(node).unwrap().key,
+        }
     }
 }
 
@@ -154,8 +191,14 @@ mod tests {
     fn a_certificate_says_who_made_it() {
         let node = NodeKey::new(&ring(1), &[9; 32], 77).unwrap();
         let credentials = certify(&node).unwrap();
-        assert_eq!(member(&ring(1), &credentials.certificate, &[]), Ok(node.signer()));
-        assert_eq!(member(&ring(2), &credentials.certificate, &[]), Err(Refusal::NotAMember));
+        assert_eq!(
+            member(&ring(1), &credentials.certificate, &[]),
+            Ok(node.signer())
+        );
+        assert_eq!(
+            member(&ring(2), &credentials.certificate, &[]),
+            Err(Refusal::NotAMember)
+        );
     }
 
     #[test]
@@ -164,9 +207,21 @@ mod tests {
         let node = NodeKey::new(&ring, &[9; 32], 77).unwrap();
         let other = NodeKey::new(&ring, &[8; 32], 77).unwrap();
         let forged = forge::with_tag_of(&other, &node.signer());
-        assert_eq!(member(&ring, &forged.certificate, &[]), Err(Refusal::NotAMember));
-        let aged = forge::with_tag_of(&node, &Signer { epoch: 78, ..node.signer() });
-        assert_eq!(member(&ring, &aged.certificate, &[]), Err(Refusal::NotAMember));
+        assert_eq!(
+            member(&ring, &forged.certificate, &[]),
+            Err(Refusal::NotAMember)
+        );
+        let aged = forge::with_tag_of(
+            &node,
+            &Signer {
+                epoch: 78,
+                ..node.signer()
+            },
+        );
+        assert_eq!(
+            member(&ring, &aged.certificate, &[]),
+            Err(Refusal::NotAMember)
+        );
     }
 
     #[test]
@@ -179,13 +234,26 @@ mod tests {
         let mut longer = good.to_vec();
         longer.push(0);
         for bytes in [vec![], vec![0x30], good[..good.len() - 1].to_vec(), longer] {
-            assert_eq!(member(&ring, &CertificateDer::from(bytes), &[]), Err(Refusal::Unreadable));
+            assert_eq!(
+                member(&ring, &CertificateDer::from(bytes), &[]),
+                Err(Refusal::Unreadable)
+            );
         }
         let plain = |alg| {
             let pair = rcgen::KeyPair::generate_for(alg).unwrap();
-            CertificateDer::from(rcgen::CertificateParams::default().self_signed(&pair).unwrap())
+            CertificateDer::from(
+                rcgen::CertificateParams::default()
+                    .self_signed(&pair)
+                    .unwrap(),
+            )
         };
-        assert_eq!(member(&ring, &plain(&rcgen::PKCS_ECDSA_P256_SHA256), &[]), Err(Refusal::KeyType));
-        assert_eq!(member(&ring, &plain(&rcgen::PKCS_ED25519), &[]), Err(Refusal::NoMembership));
+        assert_eq!(
+            member(&ring, &plain(&rcgen::PKCS_ECDSA_P256_SHA256), &[]),
+            Err(Refusal::KeyType)
+        );
+        assert_eq!(
+            member(&ring, &plain(&rcgen::PKCS_ED25519), &[]),
+            Err(Refusal::NoMembership)
+        );
     }
 }

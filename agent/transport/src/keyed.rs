@@ -14,7 +14,10 @@ pub(super) struct Keyed<K, T> {
 
 impl<K, T: Send + 'static> Keyed<K, T> {
     pub(super) fn new() -> Self {
-        Self { running: JoinSet::new(), keys: BTreeMap::new() }
+        Self {
+            running: JoinSet::new(),
+            keys: BTreeMap::new(),
+        }
     }
 
     pub(super) fn spawn(&mut self, key: K, task: impl Future<Output = T> + Send + 'static) {

@@ -129,7 +129,9 @@ impl Transport {
         timing: Timing,
     ) -> Result<Self, NetError> {
         let (endpoint, listener) = sockets(listen, mode, &tls, &timing)?;
-        let local = endpoint.local_addr().map_err(|source| cannot_bind(listen, source))?;
+        let local = endpoint
+            .local_addr()
+            .map_err(|source| cannot_bind(listen, source))?;
         let tls = Arc::new(tls);
         let (opens, requests) = mpsc::channel(OPEN_QUEUE);
         let (streams, incoming) = mpsc::channel(ACCEPT_QUEUE);
@@ -153,8 +155,17 @@ impl Transport {
             pools.push(AbortOnDropHandle::new(tokio::spawn(pool.run(requests))));
             tcp_opens = Some(opens);
         }
-        let pool = Pool::new(endpoint.clone(), tls, timing, metrics.clone(), streams, census.clone());
-        pools.push(AbortOnDropHandle::new(tokio::spawn(pool.run(requests, closing.clone()))));
+        let pool = Pool::new(
+            endpoint.clone(),
+            tls,
+            timing,
+            metrics.clone(),
+            streams,
+            census.clone(),
+        );
+        pools.push(AbortOnDropHandle::new(tokio::spawn(
+            pool.run(requests, closing.clone()),
+        )));
         Ok(Self {
             shared: Arc::new(Shared {
                 #[cfg(test)]
@@ -209,7 +220,8 @@ impl Transport {
     /// Tells that a piece may soon be taken from `peer`, so that its connection is there by then. Does nothing where there is one,
     /// and nothing comes of it where TCP does not get through.
     pub fn expect_bulk(&self, peer: Peer) {
-        let wanted = way::wants_tcp(self.shared.mode, Cargo::Bulk) && !self.shared.census.is_proven(peer.id);
+        let wanted =
+            way::wants_tcp(self.shared.mode, Cargo::Bulk) && !self.shared.census.is_proven(peer.id);
         if let Some(opens) = self.shared.tcp_opens.as_ref().filter(|_| wanted) {
             // Where many others wait for connections, this one can wait for its piece.
             let _ = opens.try_send(tcp::OpenRequest { peer, reply: None });
@@ -245,7 +257,13 @@ impl Transport {
     async fn open_tcp(&self, peer: Peer) -> Result<Stream, tcp::Failure> {
         let opens = self.shared.tcp_opens.as_ref().ok_or(tcp::Failure::Closed)?;
         let (reply, answer) = oneshot::channel();
-        opens.send(tcp::OpenRequest { peer, reply: Some(reply) }).await.map_err(|_| tcp::Failure::Ending)?;
+        opens
+            .send(tcp::OpenRequest {
+                peer,
+                reply: Some(reply),
+            })
+            .await
+            .map_err(|_| tcp::Failure::Ending)?;
         answer.await.map_err(|_| tcp::Failure::Ending)?
     }
 
@@ -254,10 +272,16 @@ impl Transport {
         let mut last = NetError::Closed;
         for _ in 0..OPEN_ATTEMPTS {
             let (reply, answer) = oneshot::channel();
-            self.shared.opens.send(OpenRequest { peer, reply }).await.map_err(|_| NetError::Closed)?;
+            self.shared
+                .opens
+                .send(OpenRequest { peer, reply })
+                .await
+                .map_err(|_| NetError::Closed)?;
             let link = answer.await.map_err(|_| NetError::Closed)??;
             // Blocks only while the peer has as many streams open as it may.
-            match tokio::time::timeout(self.shared.timing.connect, link.connection().open_bi()).await {
+            match tokio::time::timeout(self.shared.timing.connect, link.connection().open_bi())
+                .await
+            {
                 Ok(Ok((send, receive))) => return Ok(Stream::quic(send, receive, link)),
                 Ok(Err(error)) => last = error.into(),
                 Err(_) => return Err(NetError::Full),
@@ -269,7 +293,11 @@ impl Transport {
     /// The next stream that any peer has opened; `None` once the transport is closed. Cancelling loses nothing.
     pub async fn accept(&self) -> Option<Incoming> {
         let mut incoming = self.shared.incoming.lock().await;
-        self.shared.closing.run_until_cancelled(incoming.recv()).await.flatten()
+        self.shared
+            .closing
+            .run_until_cancelled(incoming.recv())
+            .await
+            .flatten()
     }
 
     /// Tells every peer that this agent ends, and waits until they know or a second is over. Open streams fail, on
@@ -296,11 +324,14 @@ fn sockets(
     loop {
         attempts += 1;
         let server = quic::server(tls.server()?, timing)?;
-        let endpoint = quic::endpoint(listen, server).map_err(|source| cannot_bind(listen, source))?;
+        let endpoint =
+            quic::endpoint(listen, server).map_err(|source| cannot_bind(listen, source))?;
         if mode == Mode::Quic {
             return Ok((endpoint, None));
         }
-        let local = endpoint.local_addr().map_err(|source| cannot_bind(listen, source))?;
+        let local = endpoint
+            .local_addr()
+            .map_err(|source| cannot_bind(listen, source))?;
         match tcp::listen(local) {
             Ok(listener) => return Ok((endpoint, Some(listener))),
             Err(error) if listen.port() == 0 && attempts < PORT_ATTEMPTS => {
@@ -312,7 +343,10 @@ fn sockets(
 }
 
 fn cannot_bind(address: SocketAddr, source: std::io::Error) -> NetError {
-    NetError::Bind { address, source: Arc::new(source) }
+    NetError::Bind {
+        address,
+        source: Arc::new(source),
+    }
 }
 
 /// An IPv4 address as such, where an IPv6 socket shows it mapped.

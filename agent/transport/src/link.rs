@@ -37,7 +37,10 @@ struct Tcp {
 
 impl Census {
     pub(super) fn enter(&self, link: &Link) {
-        lock(&self.quic).entry(link.peer).or_default().push(link.connection.clone());
+        lock(&self.quic)
+            .entry(link.peer)
+            .or_default()
+            .push(link.connection.clone());
     }
 
     pub(super) fn strike(&self, link: &Link) {
@@ -56,7 +59,9 @@ impl Census {
 
     /// UDP datagrams that have come on the live QUIC connections with `peer`, and reads on the TCP connections.
     pub(super) fn received(&self, peer: NodeId) -> u64 {
-        let reads = lock(&self.tcp).get(&peer).map_or(0, |tcp| tcp.heard.load(Ordering::Relaxed));
+        let reads = lock(&self.tcp)
+            .get(&peer)
+            .map_or(0, |tcp| tcp.heard.load(Ordering::Relaxed));
         reads + self.datagrams(peer, |stats| stats.udp_rx.datagrams)
     }
 
@@ -66,7 +71,12 @@ impl Census {
     }
 
     fn datagrams(&self, peer: NodeId, counted: impl Fn(quinn::ConnectionStats) -> u64) -> u64 {
-        lock(&self.quic).get(&peer).into_iter().flatten().map(|connection| counted(connection.stats())).sum()
+        lock(&self.quic)
+            .get(&peer)
+            .into_iter()
+            .flatten()
+            .map(|connection| counted(connection.stats()))
+            .sum()
     }
 
     /// What counts the reads on TCP connections with `peer`, until it is struck.
@@ -101,9 +111,21 @@ struct Uses {
 }
 
 impl Link {
-    pub(super) fn new(connection: quinn::Connection, peer: NodeId, unused_max: Duration) -> Arc<Self> {
-        let uses = Mutex::new(Uses { count: 0, since: Instant::now() });
-        Arc::new(Self { connection, peer, unused_max, uses })
+    pub(super) fn new(
+        connection: quinn::Connection,
+        peer: NodeId,
+        unused_max: Duration,
+    ) -> Arc<Self> {
+        let uses = Mutex::new(Uses {
+            count: 0,
+            since: Instant::now(),
+        });
+        Arc::new(Self {
+            connection,
+            peer,
+            unused_max,
+            uses,
+        })
     }
 
     /// Takes the link into use: it is not closed as unused before the result, and every clone of it, is dropped.

@@ -101,7 +101,11 @@ impl Pool {
     }
 
     /// Serves `requests` until `closing`, until nobody is left to ask, or until the socket fails.
-    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<OpenRequest>, closing: CancellationToken) {
+    pub(super) async fn run(
+        mut self,
+        mut requests: mpsc::Receiver<OpenRequest>,
+        closing: CancellationToken,
+    ) {
         let mut sweep = tokio::time::interval(self.timing.unused / SWEEPS);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -136,7 +140,10 @@ impl Pool {
             return;
         }
         let dialling = self.dials.count(|other| other.id == peer.id) > 0;
-        if !dialling && (self.dials.len() >= DIALS_MAX || (self.is_full() && self.longest_unused().is_none())) {
+        if !dialling
+            && (self.dials.len() >= DIALS_MAX
+                || (self.is_full() && self.longest_unused().is_none()))
+        {
             let _ = reply.send(Err(NetError::Full));
             return;
         }
@@ -148,7 +155,10 @@ impl Pool {
         }
         waiting.push(reply);
         if !dialling {
-            self.dials.spawn(peer, tasks::dial(self.endpoint.clone(), self.tls.clone(), peer, self.timing));
+            self.dials.spawn(
+                peer,
+                tasks::dial(self.endpoint.clone(), self.tls.clone(), peer, self.timing),
+            );
         }
     }
 
@@ -161,11 +171,16 @@ impl Pool {
             let _ = incoming.retry();
         } else {
             let remote = incoming.remote_address().ip().to_canonical();
-            self.handshakes.spawn(remote, tasks::shake(incoming, self.timing.connect));
+            self.handshakes
+                .spawn(remote, tasks::shake(incoming, self.timing.connect));
         }
     }
 
-    fn shaken(&mut self, remote: IpAddr, shaken: Result<Result<Connection, ConnectionError>, JoinError>) {
+    fn shaken(
+        &mut self,
+        remote: IpAddr,
+        shaken: Result<Result<Connection, ConnectionError>, JoinError>,
+    ) {
         match shaken {
             Ok(Ok(connection)) => self.accepted(remote, connection),
             Ok(Err(error)) if is_refusal(&error) => self.refusals.note(remote, &error),
@@ -178,7 +193,11 @@ impl Pool {
         match self.tls.bearer(&tasks::shown(&connection)) {
             Ok(peer) => {
                 // The side that dialled closes an unused connection first: it knows whether it is about to use it.
-                self.admit(peer, connection, self.timing.unused + self.timing.unused / 4);
+                self.admit(
+                    peer,
+                    connection,
+                    self.timing.unused + self.timing.unused / 4,
+                );
                 // A peer that dialled us spares those who wait for our dial to it.
                 if self.usable(peer).is_some() {
                     self.answer(peer, &NetError::Full);
@@ -220,7 +239,10 @@ impl Pool {
         connection.set_receive_window(self.window);
         let link = Link::new(connection, peer, unused_max);
         self.census.enter(&link);
-        self.serving.spawn(link.clone(), tasks::serve(link.clone(), self.streams.clone()));
+        self.serving.spawn(
+            link.clone(),
+            tasks::serve(link.clone(), self.streams.clone()),
+        );
         self.peers.entry(peer).or_default().links.push(link);
     }
 
@@ -244,9 +266,15 @@ impl Pool {
     /// Answers everybody who waits for `peer`, with a link if there is one.
     fn answer(&mut self, peer: NodeId, otherwise: &NetError) {
         let link = self.usable(peer).cloned();
-        let waiting = self.peers.get_mut(&peer).map(|entry| std::mem::take(&mut entry.waiting));
+        let waiting = self
+            .peers
+            .get_mut(&peer)
+            .map(|entry| std::mem::take(&mut entry.waiting));
         for reply in waiting.into_iter().flatten() {
-            let answer = link.as_ref().map(Link::hold).ok_or_else(|| otherwise.clone());
+            let answer = link
+                .as_ref()
+                .map(Link::hold)
+                .ok_or_else(|| otherwise.clone());
             let _ = reply.send(answer);
         }
         self.forget_if_empty(peer);
@@ -255,14 +283,19 @@ impl Pool {
     /// The connection for new streams to `peer`.
     fn usable(&self, peer: NodeId) -> Option<&Arc<Link>> {
         self.peers.get(&peer)?.links.iter().find(|link| {
-            let unused = link.unused_since().map_or(Duration::ZERO, |since| since.elapsed());
+            let unused = link
+                .unused_since()
+                .map_or(Duration::ZERO, |since| since.elapsed());
             link.is_open() && unused < self.timing.unused - self.timing.unused / SWEEPS
         })
     }
 
     fn close_unused(&mut self) {
         for link in self.serving.keys() {
-            if link.unused_since().is_some_and(|since| since.elapsed() > link.unused_max) {
+            if link
+                .unused_since()
+                .is_some_and(|since| since.elapsed() > link.unused_max)
+            {
                 link.connection.close(close::UNUSED, b"unused");
             }
         }
@@ -274,7 +307,9 @@ impl Pool {
 
     fn longest_unused(&self) -> Option<&Arc<Link>> {
         let open = self.serving.keys().filter(|link| link.is_open());
-        open.filter_map(|link| Some((link.unused_since()?, link))).min_by_key(|(since, _)| *since).map(|(_, link)| link)
+        open.filter_map(|link| Some((link.unused_since()?, link)))
+            .min_by_key(|(since, _)| *since)
+            .map(|(_, link)| link)
     }
 
     /// Closes the connection that was unused for longest; false if all are in use.
@@ -297,7 +332,11 @@ impl Pool {
     }
 
     fn forget_if_empty(&mut self, peer: NodeId) {
-        if self.peers.get(&peer).is_some_and(|entry| entry.links.is_empty() && entry.waiting.is_empty()) {
+        if self
+            .peers
+            .get(&peer)
+            .is_some_and(|entry| entry.links.is_empty() && entry.waiting.is_empty())
+        {
             self.peers.remove(&peer);
         }
     }
@@ -310,7 +349,10 @@ impl Pool {
         self.serving.drain().await;
         self.peers.clear();
         self.census.clear();
-        if tokio::time::timeout(CLOSE_MAX, self.endpoint.wait_idle()).await.is_err() {
+        if tokio::time::timeout(CLOSE_MAX, self.endpoint.wait_idle())
+            .await
+            .is_err()
+        {
             debug!("some peers did not hear that this agent ends");
         }
     }

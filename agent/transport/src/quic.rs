@@ -10,8 +10,8 @@ use std::time::Duration;
 use darter_tracker::PieceSize;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
-    AckFrequencyConfig, ClientConfig, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig,
-    TransportConfig, VarInt,
+    AckFrequencyConfig, ClientConfig, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
+    ServerConfig, TransportConfig, VarInt,
 };
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::debug;
@@ -78,7 +78,8 @@ pub(super) const HANDSHAKES_MAX: usize = 128;
 
 const _: () = assert!(UDP_PAYLOAD_BYTES_MAX <= UDP_PAYLOAD_BYTES_GSO);
 const _: () = assert!(CONNECTIONS_MAX * WINDOW_BYTES_MIN as usize <= RECEIVE_BUDGET_BYTES as usize);
-const _: () = assert!(STREAM_WINDOW_BYTES <= WINDOW_BYTES_MAX && STREAM_WINDOW_BYTES <= PieceSize::MAX_BYTES);
+const _: () =
+    assert!(STREAM_WINDOW_BYTES <= WINDOW_BYTES_MAX && STREAM_WINDOW_BYTES <= PieceSize::MAX_BYTES);
 
 /// The share of each of `connections` in the receive budget.
 pub(super) fn receive_window(connections: usize) -> VarInt {
@@ -90,18 +91,36 @@ pub(super) fn receive_window(connections: usize) -> VarInt {
 
 /// An endpoint on `listen` that accepts connections as `server` says.
 pub(super) fn endpoint(listen: SocketAddr, server: ServerConfig) -> io::Result<Endpoint> {
-    Endpoint::new(EndpointConfig::default(), Some(server), socket(listen)?, Arc::new(quinn::TokioRuntime))
+    Endpoint::new(
+        EndpointConfig::default(),
+        Some(server),
+        socket(listen)?,
+        Arc::new(quinn::TokioRuntime),
+    )
 }
 
-pub(super) fn server(tls: rustls::ServerConfig, timing: &Timing) -> Result<ServerConfig, CertifyError> {
-    let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).map_err(|_| CertifyError)?));
+pub(super) fn server(
+    tls: rustls::ServerConfig,
+    timing: &Timing,
+) -> Result<ServerConfig, CertifyError> {
+    let mut server = ServerConfig::with_crypto(Arc::new(
+        QuicServerConfig::try_from(tls).map_err(|_| CertifyError)?,
+    ));
     // No migration: members do not change addresses, and nobody shall move a connection elsewhere.
-    server.transport_config(transport(timing)).max_incoming(HANDSHAKES_MAX).migration(false);
+    server
+        .transport_config(transport(timing))
+        .max_incoming(HANDSHAKES_MAX)
+        .migration(false);
     Ok(server)
 }
 
-pub(super) fn client(tls: rustls::ClientConfig, timing: &Timing) -> Result<ClientConfig, CertifyError> {
-    let mut client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(|_| CertifyError)?));
+pub(super) fn client(
+    tls: rustls::ClientConfig,
+    timing: &Timing,
+) -> Result<ClientConfig, CertifyError> {
+    let mut client = ClientConfig::new(Arc::new(
+        QuicClientConfig::try_from(tls).map_err(|_| CertifyError)?,
+    ));
     client.transport_config(transport(timing));
     Ok(client)
 }
@@ -110,7 +129,8 @@ fn transport(timing: &Timing) -> Arc<TransportConfig> {
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut acks = AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_EVERY)).max_ack_delay(Some(ACK_DELAY));
+    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_EVERY))
+        .max_ack_delay(Some(ACK_DELAY));
     let idle = VarInt::from_u32(u32::try_from(timing.idle.as_millis()).unwrap_or(u32::MAX));
 
     let mut transport = TransportConfig::default();
@@ -130,18 +150,37 @@ fn transport(timing: &Timing) -> Arc<TransportConfig> {
 }
 
 fn socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    let socket = Socket::new(Domain::for_address(listen), Type::DGRAM, Some(Protocol::UDP))?;
+    let socket = Socket::new(
+        Domain::for_address(listen),
+        Type::DGRAM,
+        Some(Protocol::UDP),
+    )?;
     if listen.is_ipv6() {
         socket.set_only_v6(false)?;
     }
     // The system may grant less (net.core.rmem_max); transfers are then slower, not wrong.
     for (what, granted) in [
-        ("receive", socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES).and_then(|()| socket.recv_buffer_size())),
-        ("send", socket.set_send_buffer_size(SOCKET_BUFFER_BYTES).and_then(|()| socket.send_buffer_size())),
+        (
+            "receive",
+            socket
+                .set_recv_buffer_size(SOCKET_BUFFER_BYTES)
+                .and_then(|()| socket.recv_buffer_size()),
+        ),
+        (
+            "send",
+            socket
+                .set_send_buffer_size(SOCKET_BUFFER_BYTES)
+                .and_then(|()| socket.send_buffer_size()),
+        ),
     ] {
         match granted {
             Ok(bytes) if bytes >= SOCKET_BUFFER_BYTES => {}
-            Ok(bytes) => debug!(what, bytes, wanted = SOCKET_BUFFER_BYTES, "the UDP buffer is smaller than wanted"),
+            Ok(bytes) => debug!(
+                what,
+                bytes,
+                wanted = SOCKET_BUFFER_BYTES,
+                "the UDP buffer is smaller than wanted"
+            ),
             Err(error) => debug!(what, %error, "the UDP buffer cannot be set"),
         }
     }
@@ -158,10 +197,16 @@ mod tests {
     fn the_receive_budget_holds_for_any_number_of_connections() {
         for connections in 1..=CONNECTIONS_MAX {
             let share = receive_window(connections).into_inner();
-            assert!(share * connections as u64 <= u64::from(RECEIVE_BUDGET_BYTES), "{connections} x {share}");
+            assert!(
+                share * connections as u64 <= u64::from(RECEIVE_BUDGET_BYTES),
+                "{connections} x {share}"
+            );
         }
         assert_eq!(receive_window(0), receive_window(1));
         assert_eq!(receive_window(1).into_inner(), u64::from(WINDOW_BYTES_MAX));
-        assert_eq!(receive_window(CONNECTIONS_MAX).into_inner(), u64::from(WINDOW_BYTES_MIN));
+        assert_eq!(
+            receive_window(CONNECTIONS_MAX).into_inner(),
+            u64::from(WINDOW_BYTES_MIN)
+        );
     }
 }

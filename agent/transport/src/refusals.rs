@@ -22,7 +22,10 @@ pub(super) struct Refusals {
 
 impl Refusals {
     pub(super) fn new(metrics: Arc<Metrics>) -> Self {
-        Self { metrics, logged: LruCache::new(ADDRESSES_MAX) }
+        Self {
+            metrics,
+            logged: LruCache::new(ADDRESSES_MAX),
+        }
     }
 
     /// Counts a refusal, and logs it if this address was not logged lately.
@@ -35,7 +38,10 @@ impl Refusals {
 
     /// Whether this address is to be logged; it is not again for a while then.
     fn is_due(&mut self, remote: IpAddr, now: Instant) -> bool {
-        let is_due = self.logged.get(&remote).is_none_or(|last| now.duration_since(*last) >= LOG_EVERY);
+        let is_due = self
+            .logged
+            .get(&remote)
+            .is_none_or(|last| now.duration_since(*last) >= LOG_EVERY);
         if is_due {
             self.logged.put(remote, now);
         }
@@ -52,7 +58,10 @@ mod tests {
     fn every_refusal_is_counted_and_one_a_minute_logged() {
         let metrics = Arc::new(Metrics::default());
         let mut refusals = Refusals::new(metrics.clone());
-        let (first, second) = (IpAddr::from(Ipv4Addr::new(10, 0, 0, 1)), IpAddr::from(Ipv4Addr::new(10, 0, 0, 2)));
+        let (first, second) = (
+            IpAddr::from(Ipv4Addr::new(10, 0, 0, 1)),
+            IpAddr::from(Ipv4Addr::new(10, 0, 0, 2)),
+        );
         let start = Instant::now();
         assert!(refusals.is_due(first, start));
         assert!(!refusals.is_due(first, start + LOG_EVERY / 2));

@@ -60,11 +60,17 @@ const ALIVE_EVERY: Duration = Duration::from_millis(100);
 const PROBES: u32 = 3;
 
 const _: () = assert!(CONNECTIONS_MAX * READ_AHEAD_BYTES_MAX <= RECEIVE_BUDGET_BYTES);
-const _: () = assert!(READ_AHEAD_BYTES_MIN < READ_AHEAD_BYTES_MAX && HANDSHAKES_PER_ADDRESS_MAX < HANDSHAKES_MAX);
+const _: () = assert!(
+    READ_AHEAD_BYTES_MIN < READ_AHEAD_BYTES_MAX && HANDSHAKES_PER_ADDRESS_MAX < HANDSHAKES_MAX
+);
 
 /// Listens on `listen`; an unspecified IPv6 address listens for IPv4 as well.
 pub(super) fn listen(listen: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(listen), Type::STREAM, Some(Protocol::TCP))?;
+    let socket = Socket::new(
+        Domain::for_address(listen),
+        Type::STREAM,
+        Some(Protocol::TCP),
+    )?;
     if listen.is_ipv6() {
         socket.set_only_v6(false)?;
     }
@@ -80,7 +86,11 @@ pub(super) fn listen(listen: SocketAddr) -> io::Result<TcpListener> {
 
 /// Connects to `remote` from the address that this agent listens on, where that is a certain one.
 async fn connect(listen: SocketAddr, remote: SocketAddr, timing: &Timing) -> io::Result<TcpStream> {
-    let socket = if remote.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if remote.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     if !listen.ip().is_unspecified() && listen.is_ipv4() == remote.is_ipv4() {
         socket.bind(SocketAddr::new(listen.ip(), 0))?;
     }

@@ -59,13 +59,26 @@ impl Node {
 
     fn with_tls(way: Way, tls: Tls, id: NodeId, timing: Timing, port: u16) -> Self {
         let metrics = Arc::new(Metrics::default());
-        let mode = if way == Way::Tcp { Mode::Tcp } else { Mode::Quic };
-        let transport = Transport::with_tls(loopback(port), mode, tls, metrics.clone(), timing).unwrap();
-        Self { transport, metrics, id, way }
+        let mode = if way == Way::Tcp {
+            Mode::Tcp
+        } else {
+            Mode::Quic
+        };
+        let transport =
+            Transport::with_tls(loopback(port), mode, tls, metrics.clone(), timing).unwrap();
+        Self {
+            transport,
+            metrics,
+            id,
+            way,
+        }
     }
 
     fn peer(&self) -> Peer {
-        Peer { id: self.id, addr: self.transport.local_addr() }
+        Peer {
+            id: self.id,
+            addr: self.transport.local_addr(),
+        }
     }
 
     async fn open(&self, to: &Node) -> Result<Stream, NetError> {
@@ -77,20 +90,29 @@ impl Node {
         let opening = async {
             match self.way {
                 Way::Quic => self.transport.open_quic(peer).await,
-                Way::Tcp => self.transport.open_tcp(peer).await.map_err(|failure| match failure {
-                    Failure::Refused(error) => error,
-                    Failure::Closed | Failure::Silent | Failure::Slow | Failure::Remembered => NetError::Unreachable,
-                    Failure::Full => NetError::Full,
-                    Failure::Broken => NetError::Protocol,
-                    Failure::Ending => NetError::Closed,
-                }),
+                Way::Tcp => self
+                    .transport
+                    .open_tcp(peer)
+                    .await
+                    .map_err(|failure| match failure {
+                        Failure::Refused(error) => error,
+                        Failure::Closed | Failure::Silent | Failure::Slow | Failure::Remembered => {
+                            NetError::Unreachable
+                        }
+                        Failure::Full => NetError::Full,
+                        Failure::Broken => NetError::Protocol,
+                        Failure::Ending => NetError::Closed,
+                    }),
             }
         };
         timeout(DEADLINE, opening).await.unwrap()
     }
 
     async fn accept(&self) -> Incoming {
-        timeout(DEADLINE, self.transport.accept()).await.unwrap().unwrap()
+        timeout(DEADLINE, self.transport.accept())
+            .await
+            .unwrap()
+            .unwrap()
     }
 
     /// A stream from here to `to`, seen from both ends.
@@ -160,11 +182,18 @@ async fn frames_and_bytes_travel_both_ways(way: Way) {
     let (a, b) = (Node::start(way, 1), Node::start(way, 2));
     let mut near = a.open(&b).await.unwrap();
     near.send(&(7u32, "hello".to_owned())).await.unwrap();
-    let Incoming { peer, remote, stream: mut far } = b.accept().await;
+    let Incoming {
+        peer,
+        remote,
+        stream: mut far,
+    } = b.accept().await;
     assert_eq!((peer, remote.ip()), (a.id, a.transport.local_addr().ip()));
     assert_eq!(remote == a.transport.local_addr(), way == Way::Quic);
     assert_eq!((near.way(), far.way()), (way, way));
-    assert_eq!(far.receive().await.unwrap(), Some((7u32, "hello".to_owned())));
+    assert_eq!(
+        far.receive().await.unwrap(),
+        Some((7u32, "hello".to_owned()))
+    );
 
     let piece: Bytes = (0..8 * 1024 * 1024u32).map(|at| (at / 7) as u8).collect();
     let sent = piece.clone();
@@ -221,30 +250,51 @@ async fn lengths_are_checked_before_memory_is_taken(way: Way) {
     assert!(matches!(huge, Err(NetError::FrameTooLong { bytes }) if bytes > FRAME_BYTES_MAX));
 
     // The announced bytes are never sent: whoever waited for them, or took memory for them, would not answer.
-    near.send_bytes(Bytes::from_static(&[0xff; 4])).await.unwrap();
+    near.send_bytes(Bytes::from_static(&[0xff; 4]))
+        .await
+        .unwrap();
     for _ in 0..2 {
         let refused = timeout(DEADLINE, far.receive::<Vec<u8>>()).await.unwrap();
-        assert!(matches!(refused, Err(NetError::FrameTooLong { bytes }) if bytes == u32::MAX as usize));
+        assert!(
+            matches!(refused, Err(NetError::FrameTooLong { bytes }) if bytes == u32::MAX as usize)
+        );
     }
     let bytes = PieceSize::MAX_BYTES as usize + 1;
-    assert!(matches!(far.receive_bytes(bytes).await, Err(NetError::PieceTooLong { .. })));
+    assert!(matches!(
+        far.receive_bytes(bytes).await,
+        Err(NetError::PieceTooLong { .. })
+    ));
 }
 
 async fn what_breaks_off_or_does_not_decode_is_said_to(way: Way) {
     let (a, b) = (Node::start(way, 1), Node::start(way, 2));
     let (mut near, mut far) = a.pair(&b).await;
     near.send(&(1u8, 2u8)).await.unwrap();
-    assert!(matches!(far.receive::<u8>().await, Err(NetError::Malformed)), "left-over bytes");
+    assert!(
+        matches!(far.receive::<u8>().await, Err(NetError::Malformed)),
+        "left-over bytes"
+    );
     near.send(&200u8).await.unwrap();
-    assert!(matches!(far.receive::<bool>().await, Err(NetError::Malformed)));
-    near.send_bytes(Bytes::from_static(&[3, 0, 0, 0, 1])).await.unwrap();
+    assert!(matches!(
+        far.receive::<bool>().await,
+        Err(NetError::Malformed)
+    ));
+    near.send_bytes(Bytes::from_static(&[3, 0, 0, 0, 1]))
+        .await
+        .unwrap();
     near.finish();
-    assert!(matches!(far.receive::<u8>().await, Err(NetError::Truncated)));
+    assert!(matches!(
+        far.receive::<u8>().await,
+        Err(NetError::Truncated)
+    ));
     assert!(matches!(near.send(&1u8).await, Err(NetError::Finished)));
     drop(far);
     let (near, mut far) = a.pair(&b).await;
     drop(near);
-    assert!(matches!(far.receive_bytes(1).await, Err(NetError::Truncated)));
+    assert!(matches!(
+        far.receive_bytes(1).await,
+        Err(NetError::Truncated)
+    ));
 }
 
 #[tokio::test]
@@ -281,26 +331,49 @@ async fn both_may_dial_at_once() {
         let (one, other) = tokio::join!(a.pair(&b), b.pair(&a));
         drop((one, other));
     }
-    assert!(a.dialled() <= 1 && b.dialled() <= 1, "a later stream needs no new connection");
+    assert!(
+        a.dialled() <= 1 && b.dialled() <= 1,
+        "a later stream needs no new connection"
+    );
 }
 
 #[tokio::test]
 async fn a_peer_that_is_not_there_fails_fast() {
     let deaf = std::net::UdpSocket::bind(loopback(0)).unwrap();
-    let a = Node::with(Way::Quic, 1, Timing { connect: Duration::from_millis(200), ..TIMING });
-    let peer = Peer { id: NodeId::from_bytes([7; 16]), addr: deaf.local_addr().unwrap() };
+    let a = Node::with(
+        Way::Quic,
+        1,
+        Timing {
+            connect: Duration::from_millis(200),
+            ..TIMING
+        },
+    );
+    let peer = Peer {
+        id: NodeId::from_bytes([7; 16]),
+        addr: deaf.local_addr().unwrap(),
+    };
     let (first, second) = tokio::join!(a.transport.open(peer), a.transport.open(peer));
     for outcome in [first, second] {
         assert!(matches!(outcome, Err(NetError::Unreachable)));
     }
     assert_eq!((a.dialled(), a.metrics.peers_refused.get()), (1, 0));
-    let elsewhere = Peer { addr: "[::1]:9".parse().unwrap(), ..peer };
-    assert!(matches!(a.transport.open(elsewhere).await, Err(NetError::Unreachable)));
+    let elsewhere = Peer {
+        addr: "[::1]:9".parse().unwrap(),
+        ..peer
+    };
+    assert!(matches!(
+        a.transport.open(elsewhere).await,
+        Err(NetError::Unreachable)
+    ));
 }
 
 async fn a_peer_that_vanishes_is_noticed(way: Way) {
     let a = Node::start(way, 1);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let b = {
         let _entered = runtime.enter();
         Node::start(way, 2)
@@ -322,15 +395,27 @@ async fn a_dead_connection_is_replaced(way: Way) {
     let (ring, a) = (ring(1), Node::start(way, 1));
     let again = |port| {
         let key = key(&ring, 2);
-        Node::with_tls(way, Tls::new(ring.clone(), &key).unwrap(), key.id(), TIMING, port)
+        Node::with_tls(
+            way,
+            Tls::new(ring.clone(), &key).unwrap(),
+            key.id(),
+            TIMING,
+            port,
+        )
     };
     let b = again(0);
     let (mut near, far) = a.pair(&b).await;
     let port = b.transport.local_addr().port();
     b.transport.close().await;
-    assert!(matches!(timeout(DEADLINE, near.receive::<u8>()).await.unwrap(), Err(NetError::ClosedByPeer)));
+    assert!(matches!(
+        timeout(DEADLINE, near.receive::<u8>()).await.unwrap(),
+        Err(NetError::ClosedByPeer)
+    ));
     drop((near, far, b));
-    until("the port is free", || std::net::UdpSocket::bind(loopback(port)).is_ok()).await;
+    until("the port is free", || {
+        std::net::UdpSocket::bind(loopback(port)).is_ok()
+    })
+    .await;
     let b = again(port);
     let _streams = a.pair(&b).await;
     assert_eq!(a.dialled(), if way == Way::Quic { 2 } else { 0 });
@@ -341,17 +426,31 @@ async fn closing_ends_everything(way: Way) {
     let (mut near, mut far) = a.pair(&b).await;
     let (waiting, closing) = (b.transport.clone(), b.transport.clone());
     let accept = tokio::spawn(async move { waiting.accept().await.is_none() });
-    timeout(DEADLINE, async { tokio::join!(b.transport.close(), closing.close()) }).await.unwrap();
+    timeout(DEADLINE, async {
+        tokio::join!(b.transport.close(), closing.close())
+    })
+    .await
+    .unwrap();
     assert!(timeout(DEADLINE, accept).await.unwrap().unwrap());
     assert!(b.transport.accept().await.is_none());
     assert!(matches!(b.open(&a).await, Err(NetError::Closed)));
     assert!(matches!(far.receive::<u8>().await, Err(NetError::Closed)));
-    assert!(matches!(timeout(DEADLINE, near.receive::<u8>()).await.unwrap(), Err(NetError::ClosedByPeer)));
+    assert!(matches!(
+        timeout(DEADLINE, near.receive::<u8>()).await.unwrap(),
+        Err(NetError::ClosedByPeer)
+    ));
 }
 
 async fn an_unused_connection_is_closed_and_a_used_one_is_not(way: Way) {
-    let timing = Timing { unused: Duration::from_millis(240), ..TIMING };
-    let (a, b, c) = (Node::with(way, 1, timing), Node::with(way, 2, timing), Node::with(way, 3, timing));
+    let timing = Timing {
+        unused: Duration::from_millis(240),
+        ..TIMING
+    };
+    let (a, b, c) = (
+        Node::with(way, 1, timing),
+        Node::with(way, 2, timing),
+        Node::with(way, 3, timing),
+    );
     let (mut near, mut far) = a.pair(&b).await;
     // The witness that the time has passed.
     drop(a.pair(&c).await);
@@ -359,7 +458,10 @@ async fn an_unused_connection_is_closed_and_a_used_one_is_not(way: Way) {
     near.send(&5u8).await.unwrap();
     assert_eq!(far.receive().await.unwrap(), Some(5u8));
     drop((near, far));
-    until("the other is unused as well", || a.connections() == 0 && b.connections() == 0).await;
+    until("the other is unused as well", || {
+        a.connections() == 0 && b.connections() == 0
+    })
+    .await;
     let _streams = a.pair(&b).await;
     assert_eq!(a.dialled(), if way == Way::Quic { 3 } else { 0 });
 }
@@ -369,20 +471,38 @@ async fn an_ipv6_socket_serves_ipv4_peers_under_their_own_address(way: Way) {
     let key = key(&ring, 2);
     let listen = "[::]:0".parse().unwrap();
     // A machine without IPv6 cannot show this.
-    let mode = if way == Way::Tcp { Mode::Tcp } else { Mode::Quic };
-    let Ok(transport) = Transport::bind(listen, mode, ring, &key, Arc::default()) else { return };
+    let mode = if way == Way::Tcp {
+        Mode::Tcp
+    } else {
+        Mode::Quic
+    };
+    let Ok(transport) = Transport::bind(listen, mode, ring, &key, Arc::default()) else {
+        return;
+    };
     let addr = loopback(transport.local_addr().port());
     let mut near = a.open_to(Peer { id: key.id(), addr }).await.unwrap();
     near.send(&()).await.unwrap();
-    let incoming = timeout(DEADLINE, transport.accept()).await.unwrap().unwrap();
+    let incoming = timeout(DEADLINE, transport.accept())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(incoming.remote.ip(), a.transport.local_addr().ip());
     assert_eq!(transport.open(a.peer()).await.unwrap().way(), way);
 }
 
 #[tokio::test]
 async fn a_peer_with_too_many_streams_is_full() {
-    let (a, b) =
-        (Node::with(Way::Quic, 1, Timing { connect: Duration::from_millis(500), ..TIMING }), Node::start(Way::Quic, 2));
+    let (a, b) = (
+        Node::with(
+            Way::Quic,
+            1,
+            Timing {
+                connect: Duration::from_millis(500),
+                ..TIMING
+            },
+        ),
+        Node::start(Way::Quic, 2),
+    );
     let mut streams = Vec::new();
     let full = loop {
         match a.open(&b).await {

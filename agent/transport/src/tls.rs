@@ -16,7 +16,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, ServerConfig};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, PeerIncompatible, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError,
+    PeerIncompatible, SignatureScheme,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime, alg_id};
 
@@ -42,7 +43,10 @@ impl Tls {
         Self::with_credentials(keys, identity::certify(node)?)
     }
 
-    pub(super) fn with_credentials(keys: Arc<ClusterKeys>, credentials: Credentials) -> Result<Self, CertifyError> {
+    pub(super) fn with_credentials(
+        keys: Arc<ClusterKeys>,
+        credentials: Credentials,
+    ) -> Result<Self, CertifyError> {
         // AES-128-GCM first: the cheapest where the CPU helps, and QUIC needs it for its first packets in any case.
         let provider = CryptoProvider {
             cipher_suites: vec![
@@ -52,9 +56,16 @@ impl Tls {
             kx_groups: vec![aws_lc_rs::kx_group::X25519],
             ..aws_lc_rs::default_provider()
         };
-        let key = provider.key_provider.load_private_key(credentials.key).map_err(|_| CertifyError)?;
+        let key = provider
+            .key_provider
+            .load_private_key(credentials.key)
+            .map_err(|_| CertifyError)?;
         let certified = CertifiedKey::new(vec![credentials.certificate], key);
-        Ok(Self { keys, provider: Arc::new(provider), certified: Arc::new(certified.into()) })
+        Ok(Self {
+            keys,
+            provider: Arc::new(provider),
+            certified: Arc::new(certified.into()),
+        })
     }
 
     /// For incoming connections: a client without a member's certificate is refused in the handshake.
@@ -96,7 +107,11 @@ impl Tls {
     }
 
     fn verifier(&self, dialled: Option<(NodeId, Verdict)>) -> MemberVerifier {
-        MemberVerifier { keys: self.keys.clone(), provider: self.provider.clone(), dialled }
+        MemberVerifier {
+            keys: self.keys.clone(),
+            provider: self.provider.clone(),
+            dialled,
+        }
     }
 }
 
@@ -109,11 +124,19 @@ struct MemberVerifier {
 }
 
 impl MemberVerifier {
-    fn verify(&self, certificate: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
-        let refusal = match (identity::member(&self.keys, certificate, others), &self.dialled) {
-            (Ok(signer), Some((expected, _))) if *expected != signer.node() => {
-                Refusal::Another { expected: *expected, found: signer.node() }
-            }
+    fn verify(
+        &self,
+        certificate: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+    ) -> Result<(), Error> {
+        let refusal = match (
+            identity::member(&self.keys, certificate, others),
+            &self.dialled,
+        ) {
+            (Ok(signer), Some((expected, _))) if *expected != signer.node() => Refusal::Another {
+                expected: *expected,
+                found: signer.node(),
+            },
             (Ok(_), _) => return Ok(()),
             (Err(refusal), _) => refusal,
         };
@@ -121,7 +144,9 @@ impl MemberVerifier {
             // The first reason stands; a handshake asks once.
             let _ = verdict.set(refusal);
         }
-        Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(refusal)))))
+        Err(Error::InvalidCertificate(CertificateError::Other(
+            OtherError(Arc::new(refusal)),
+        )))
     }
 }
 
@@ -134,7 +159,8 @@ impl ServerCertVerifier for MemberVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(end_entity, intermediates).map(|()| ServerCertVerified::assertion())
+        self.verify(end_entity, intermediates)
+            .map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -159,7 +185,12 @@ impl ServerCertVerifier for MemberVerifier {
         }
         let signer = identity::claim(certificate).map_err(|_| CertificateError::BadEncoding)?;
         let spki = rustls::sign::public_key_to_spki(&alg_id::ED25519, signer.public_key);
-        verify_tls13_signature_with_raw_key(message, &spki, signature, &self.provider.signature_verification_algorithms)
+        verify_tls13_signature_with_raw_key(
+            message,
+            &spki,
+            signature,
+            &self.provider.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -178,7 +209,8 @@ impl ClientCertVerifier for MemberVerifier {
         intermediates: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(end_entity, intermediates).map(|()| ClientCertVerified::assertion())
+        self.verify(end_entity, intermediates)
+            .map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

@@ -35,7 +35,11 @@ pub(super) const PATIENCE: Duration = Duration::from_millis(200);
 /// pass on the handshake and swallow all full packets, where a host's MTU is larger than the network's. Whoever gives a piece
 /// shows more often that it lives. Calls and sessions may be silent for as long as a connection.
 pub(super) fn first_max(mode: Mode, idle: Duration) -> Duration {
-    if mode == Mode::Auto { times::GONE.min(idle) } else { idle }
+    if mode == Mode::Auto {
+        times::GONE.min(idle)
+    } else {
+        idle
+    }
 }
 
 /// Whether a stream goes over TCP where that gets through.

@@ -34,7 +34,10 @@ impl ProxyBody {
         B: Body<Data = Bytes> + Send + Sync + 'static,
         B::Error: Into<BodyError>,
     {
-        Self { inner: body.map_err(Into::into).boxed(), moved: Arc::new(watch::Sender::new(Instant::now())) }
+        Self {
+            inner: body.map_err(Into::into).boxed(),
+            moved: Arc::new(watch::Sender::new(Instant::now())),
+        }
     }
 
     /// Tells when the body last moved.

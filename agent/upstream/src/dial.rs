@@ -131,25 +131,44 @@ impl DialError {
 
     /// Whether the host is down or out of reach. An untrusted certificate is not that: somebody answered.
     pub fn is_down(&self) -> bool {
-        matches!(self, Self::Resolve { .. } | Self::NoAddress { .. } | Self::Connect { .. } | Self::Proxy { .. })
+        matches!(
+            self,
+            Self::Resolve { .. }
+                | Self::NoAddress { .. }
+                | Self::Connect { .. }
+                | Self::Proxy { .. }
+        )
     }
 }
 
 /// What a registry is called in the configuration.
 fn key(host: &str, port: u16) -> String {
-    if port == 443 { host.to_owned() } else { authority(host, port) }
+    if port == 443 {
+        host.to_owned()
+    } else {
+        authority(host, port)
+    }
 }
 
 /// `host:port`, with brackets where the host is an IPv6 address.
 pub(crate) fn authority(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 /// One spelling per host: lower case, no brackets, no final dot, addresses as the standard library writes them.
 pub fn canonical(host: &str) -> String {
-    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let host = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
     let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
-    host.parse::<IpAddr>().map(|address| address.to_string()).unwrap_or(host)
+    host.parse::<IpAddr>()
+        .map(|address| address.to_string())
+        .unwrap_or(host)
 }
 
 /// Whether a URL is for HTTPS, and to which host, canonical, and port it leads. One without a host leads nowhere.
@@ -170,7 +189,10 @@ pub struct Dialer {
 impl Dialer {
     /// `listeners` is where this agent listens; `local_hosts` are the hosts that somebody configured by
     /// name, and which may therefore be on loopback or link-local addresses.
-    pub fn new(listeners: &[SocketAddr], local_hosts: impl IntoIterator<Item = HostPattern>) -> Self {
+    pub fn new(
+        listeners: &[SocketAddr],
+        local_hosts: impl IntoIterator<Item = HostPattern>,
+    ) -> Self {
         Self {
             listeners: listeners.into(),
             local_hosts: local_hosts.into_iter().collect(),
@@ -183,9 +205,15 @@ impl Dialer {
     ///
     /// # Errors
     /// See [`DialError`]; those about TLS do not happen here.
-    pub async fn dial(&self, host: &str, port: u16, receive_bytes: Option<u32>) -> Result<TcpStream, DialError> {
+    pub async fn dial(
+        &self,
+        host: &str,
+        port: u16,
+        receive_bytes: Option<u32>,
+    ) -> Result<TcpStream, DialError> {
         let host = canonical(host);
-        self.dial_judged(&host, port, receive_bytes, self.is_local(&host, port)).await
+        self.dial_judged(&host, port, receive_bytes, self.is_local(&host, port))
+            .await
     }
 
     /// The same for a canonical host; `local` if it may be on this machine.
@@ -198,10 +226,18 @@ impl Dialer {
     ) -> Result<TcpStream, DialError> {
         let addresses = self.allowed(host, local, resolve(host, port).await?)?;
         let patience = self.silent.patience(host, port);
-        let connected = race(addresses, patience, |address| connect(address, receive_bytes)).await;
-        let silent = connected.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
+        let connected = race(addresses, patience, |address| {
+            connect(address, receive_bytes)
+        })
+        .await;
+        let silent = connected
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
         self.silent.note(host, port, silent);
-        connected.map_err(|source| DialError::Connect { host: host.to_owned(), source: Arc::new(source) })
+        connected.map_err(|source| DialError::Connect {
+            host: host.to_owned(),
+            source: Arc::new(source),
+        })
     }
 
     /// Judges a canonical host that somebody else resolves, as far as its text tells where it is.
@@ -209,19 +245,30 @@ impl Dialer {
         match host.parse() {
             Ok(address) => {
                 let local = self.is_local(host, port);
-                self.allowed(host, local, vec![SocketAddr::new(address, port)]).map(|_| ())
+                self.allowed(host, local, vec![SocketAddr::new(address, port)])
+                    .map(|_| ())
             }
-            Err(_) => filter::judge_name(host).map_err(|reason| DialError::Refused { host: host.to_owned(), reason }),
+            Err(_) => filter::judge_name(host).map_err(|reason| DialError::Refused {
+                host: host.to_owned(),
+                reason,
+            }),
         }
     }
 
     /// Whether somebody configured the host by name.
     fn is_local(&self, host: &str, port: u16) -> bool {
-        self.local_hosts.iter().any(|pattern| pattern.matches(host, port))
+        self.local_hosts
+            .iter()
+            .any(|pattern| pattern.matches(host, port))
     }
 
     /// What of `addresses` may be dialled for `host`, in the order in which to try it; `local` if it may be on this machine.
-    fn allowed(&self, host: &str, local: bool, addresses: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, DialError> {
+    fn allowed(
+        &self,
+        host: &str,
+        local: bool,
+        addresses: Vec<SocketAddr>,
+    ) -> Result<Vec<SocketAddr>, DialError> {
         let mut refused = None;
         let mut allowed = Vec::with_capacity(addresses.len());
         for address in addresses {
@@ -232,8 +279,13 @@ impl Dialer {
         }
         match refused {
             _ if !allowed.is_empty() => Ok(in_turns(allowed)),
-            Some(reason) => Err(DialError::Refused { host: host.to_owned(), reason }),
-            None => Err(DialError::NoAddress { host: host.to_owned() }),
+            Some(reason) => Err(DialError::Refused {
+                host: host.to_owned(),
+                reason,
+            }),
+            None => Err(DialError::NoAddress {
+                host: host.to_owned(),
+            }),
         }
     }
 }
@@ -242,7 +294,10 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let failed = |source| DialError::Resolve { host: host.to_owned(), source: Arc::new(source) };
+    let failed = |source| DialError::Resolve {
+        host: host.to_owned(),
+        source: Arc::new(source),
+    };
     match timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port))).await {
         Ok(Ok(addresses)) => Ok(addresses.collect()),
         Ok(Err(error)) => Err(failed(error)),
@@ -253,15 +308,23 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
 /// The first [`ADDRESSES_MAX`] addresses to try: the resolver's order, with the two families in turns (RFC 8305, section 4).
 fn in_turns(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
-    let (first, second): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|address| address.is_ipv4() == first_is_v4);
+    let (first, second): (Vec<_>, Vec<_>) = addresses
+        .into_iter()
+        .partition(|address| address.is_ipv4() == first_is_v4);
     let (mut first, mut second) = (first.into_iter(), second.into_iter());
-    let pairs = std::iter::from_fn(|| Some([first.next(), second.next()]).filter(|pair| *pair != [None, None]));
+    let pairs = std::iter::from_fn(|| {
+        Some([first.next(), second.next()]).filter(|pair| *pair != [None, None])
+    });
     pairs.flatten().flatten().take(ADDRESSES_MAX).collect()
 }
 
 /// Connects to all addresses, each [`ATTEMPT_DELAY`] after the one before or when an attempt has failed, and gives the first
 /// connection that stands. The other attempts are given up; each may take `patience`.
-async fn race<C, F>(addresses: Vec<SocketAddr>, patience: Duration, connect: impl Fn(SocketAddr) -> F) -> io::Result<C>
+async fn race<C, F>(
+    addresses: Vec<SocketAddr>,
+    patience: Duration,
+    connect: impl Fn(SocketAddr) -> F,
+) -> io::Result<C>
 where
     C: Send + 'static,
     F: Future<Output = io::Result<C>> + Send + 'static,
@@ -273,7 +336,11 @@ where
         if let Some(address) = waiting.next() {
             attempts.spawn(timeout(patience, connect(address)));
         }
-        let next_in = if waiting.peek().is_some() { ATTEMPT_DELAY } else { Duration::MAX };
+        let next_in = if waiting.peek().is_some() {
+            ATTEMPT_DELAY
+        } else {
+            Duration::MAX
+        };
         match timeout(next_in, attempts.join_next()).await {
             Ok(Some(Ok(Ok(Ok(connection))))) => return Ok(connection),
             Ok(Some(Ok(Ok(Err(error))))) => last = error,
@@ -286,7 +353,11 @@ where
 }
 
 async fn connect(address: SocketAddr, receive_bytes: Option<u32>) -> io::Result<TcpStream> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     if let Some(bytes) = receive_bytes {
         // Before connecting, since the window scale is agreed in the handshake.
         socket.set_recv_buffer_size(bytes)?;
@@ -311,17 +382,44 @@ mod tests {
     async fn loopback_is_refused_unless_configured() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        for host in ["127.0.0.1", "localhost", "LOCALHOST.", "::ffff:127.0.0.1", "[::ffff:7f00:1]", "0x7f.1", "0.0.0.0"]
-        {
-            let error = dialer(&[], &["registry.example.org"]).dial(host, port, None).await.unwrap_err();
+        for host in [
+            "127.0.0.1",
+            "localhost",
+            "LOCALHOST.",
+            "::ffff:127.0.0.1",
+            "[::ffff:7f00:1]",
+            "0x7f.1",
+            "0.0.0.0",
+        ] {
+            let error = dialer(&[], &["registry.example.org"])
+                .dial(host, port, None)
+                .await
+                .unwrap_err();
             assert!(error.is_refused(), "{host}: {error}");
         }
-        let stream = dialer(&[], &["127.0.0.1"]).dial("127.0.0.1", port, Some(BLOB_RECEIVE_BYTES)).await.unwrap();
+        let stream = dialer(&[], &["127.0.0.1"])
+            .dial("127.0.0.1", port, Some(BLOB_RECEIVE_BYTES))
+            .await
+            .unwrap();
         assert!(stream.nodelay().unwrap());
         // Linux doubles what is asked for.
-        assert!(socket2::SockRef::from(&stream).recv_buffer_size().unwrap() <= 2 * BLOB_RECEIVE_BYTES as usize);
-        assert!(dialer(&[], &[&format!("127.0.0.1:{port}")]).dial("127.0.0.1", port, None).await.is_ok());
-        assert!(dialer(&[], &["127.0.0.1:1"]).dial("127.0.0.1", port, None).await.unwrap_err().is_refused());
+        assert!(
+            socket2::SockRef::from(&stream).recv_buffer_size().unwrap()
+                <= 2 * BLOB_RECEIVE_BYTES as usize
+        );
+        assert!(
+            dialer(&[], &[&format!("127.0.0.1:{port}")])
+                .dial("127.0.0.1", port, None)
+                .await
+                .is_ok()
+        );
+        assert!(
+            dialer(&[], &["127.0.0.1:1"])
+                .dial("127.0.0.1", port, None)
+                .await
+                .unwrap_err()
+                .is_refused()
+        );
     }
 
     // S2: a name is worth no more than its addresses, whoever answers for it, and may have some of both kinds.
@@ -329,7 +427,10 @@ mod tests {
     fn what_a_name_resolves_to_is_judged_address_by_address() {
         let dialer = dialer(&[], &["named.example.org"]);
         let allowed = |host: &str, addresses: &[&str]| {
-            let addresses = addresses.iter().map(|ip| SocketAddr::new(ip.parse().unwrap(), 80)).collect();
+            let addresses = addresses
+                .iter()
+                .map(|ip| SocketAddr::new(ip.parse().unwrap(), 80))
+                .collect();
             dialer.allowed(host, dialer.is_local(host, 80), addresses)
         };
         for address in [
@@ -342,34 +443,71 @@ mod tests {
             "0.0.0.0",
             "255.255.255.255",
         ] {
-            for host in ["metadata.google.internal", "evil.example.org", "named.example.org"] {
-                assert!(allowed(host, &[address]).unwrap_err().is_refused(), "{host} at {address}");
+            for host in [
+                "metadata.google.internal",
+                "evil.example.org",
+                "named.example.org",
+            ] {
+                assert!(
+                    allowed(host, &[address]).unwrap_err().is_refused(),
+                    "{host} at {address}"
+                );
                 let kept = allowed(host, &[address, "192.0.2.1", address]).unwrap();
-                assert_eq!(kept, ["192.0.2.1:80".parse().unwrap()], "{host} at {address} too");
+                assert_eq!(
+                    kept,
+                    ["192.0.2.1:80".parse().unwrap()],
+                    "{host} at {address} too"
+                );
             }
         }
         for address in ["127.0.0.1", "::1", "169.254.1.1", "fe80::1"] {
-            assert!(allowed("evil.example.org", &[address]).unwrap_err().is_refused(), "{address}");
-            assert_eq!(allowed("named.example.org", &[address]).unwrap().len(), 1, "{address}");
+            assert!(
+                allowed("evil.example.org", &[address])
+                    .unwrap_err()
+                    .is_refused(),
+                "{address}"
+            );
+            assert_eq!(
+                allowed("named.example.org", &[address]).unwrap().len(),
+                1,
+                "{address}"
+            );
         }
-        assert!(matches!(allowed("evil.example.org", &[]), Err(DialError::NoAddress { .. })));
+        assert!(matches!(
+            allowed("evil.example.org", &[]),
+            Err(DialError::NoAddress { .. })
+        ));
     }
 
     #[test]
     fn families_take_turns() {
-        let addresses =
-            |list: &[&str]| list.iter().map(|address| address.parse().unwrap()).collect::<Vec<SocketAddr>>();
-        let [a, b, c, d] = ["[2001:db8::1]:1", "[2001:db8::2]:1", "[2001:db8::3]:1", "[2001:db8::4]:1"];
+        let addresses = |list: &[&str]| {
+            list.iter()
+                .map(|address| address.parse().unwrap())
+                .collect::<Vec<SocketAddr>>()
+        };
+        let [a, b, c, d] = [
+            "[2001:db8::1]:1",
+            "[2001:db8::2]:1",
+            "[2001:db8::3]:1",
+            "[2001:db8::4]:1",
+        ];
         let [x, y] = ["192.0.2.1:1", "192.0.2.2:1"];
-        assert_eq!(in_turns(addresses(&[a, b, c, d, x])), addresses(&[a, x, b, c]));
+        assert_eq!(
+            in_turns(addresses(&[a, b, c, d, x])),
+            addresses(&[a, x, b, c])
+        );
         assert_eq!(in_turns(addresses(&[x, y, a])), addresses(&[x, a, y]));
         assert_eq!(in_turns(addresses(&[x])), addresses(&[x]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_address_that_swallows_packets_costs_a_quarter_of_a_second() {
-        let addresses =
-            |count: u16| (1..=count).map(|port| SocketAddr::from(([192, 0, 2, 1], port))).collect::<Vec<_>>();
+        let addresses = |count: u16| {
+            (1..=count)
+                .map(|port| SocketAddr::from(([192, 0, 2, 1], port)))
+                .collect::<Vec<_>>()
+        };
         // The port says how the address answers: 3 accepts, 7 refuses, the others are silent.
         let connect = |address: SocketAddr| async move {
             match address.port() {
@@ -379,15 +517,30 @@ mod tests {
             }
         };
         let begin = tokio::time::Instant::now();
-        assert_eq!(race(addresses(4), ATTEMPT_TIMEOUT, connect).await.unwrap(), 3);
+        assert_eq!(
+            race(addresses(4), ATTEMPT_TIMEOUT, connect).await.unwrap(),
+            3
+        );
         assert_eq!(begin.elapsed(), 2 * ATTEMPT_DELAY);
         // Nobody waits for the delay after a refusal.
         let begin = tokio::time::Instant::now();
-        let refused_first = vec![SocketAddr::from(([192, 0, 2, 1], 7)), SocketAddr::from(([192, 0, 2, 1], 3))];
-        assert_eq!(race(refused_first, ATTEMPT_TIMEOUT, connect).await.unwrap(), 3);
+        let refused_first = vec![
+            SocketAddr::from(([192, 0, 2, 1], 7)),
+            SocketAddr::from(([192, 0, 2, 1], 3)),
+        ];
+        assert_eq!(
+            race(refused_first, ATTEMPT_TIMEOUT, connect).await.unwrap(),
+            3
+        );
         assert_eq!(begin.elapsed(), Duration::ZERO);
         let begin = tokio::time::Instant::now();
-        assert_eq!(race(addresses(2), ATTEMPT_TIMEOUT, connect).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            race(addresses(2), ATTEMPT_TIMEOUT, connect)
+                .await
+                .unwrap_err()
+                .kind(),
+            io::ErrorKind::TimedOut
+        );
         assert_eq!(begin.elapsed(), ATTEMPT_TIMEOUT + ATTEMPT_DELAY);
     }
 
@@ -395,8 +548,20 @@ mod tests {
     async fn where_the_agent_listens_is_refused_even_where_the_host_is_configured() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let own = listener.local_addr().unwrap();
-        let error = dialer(&[own], &["127.0.0.1"]).dial("127.0.0.1", own.port(), None).await.unwrap_err();
-        assert!(matches!(error, DialError::Refused { reason: RefusedAddress::Own, .. }), "{error}");
+        let error = dialer(&[own], &["127.0.0.1"])
+            .dial("127.0.0.1", own.port(), None)
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(
+                error,
+                DialError::Refused {
+                    reason: RefusedAddress::Own,
+                    ..
+                }
+            ),
+            "{error}"
+        );
     }
 
     #[tokio::test]
@@ -405,7 +570,10 @@ mod tests {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let port = socket.local_addr().unwrap().port();
-        let error = dialer(&[], &["127.0.0.1"]).dial("127.0.0.1", port, None).await.unwrap_err();
+        let error = dialer(&[], &["127.0.0.1"])
+            .dial("127.0.0.1", port, None)
+            .await
+            .unwrap_err();
         assert!(error.is_down() && !error.is_refused(), "{error}");
     }
 }

@@ -57,7 +57,12 @@ pub struct FilePart {
 impl BlobOrigin {
     /// Where and how a client's request asks, whose URL is absolute.
     pub fn of(request: &Parts) -> Self {
-        Self { url: request.uri.clone(), headers: request.headers.clone(), version: None, part: None }
+        Self {
+            url: request.uri.clone(),
+            headers: request.headers.clone(),
+            version: None,
+            part: None,
+        }
     }
 }
 
@@ -134,7 +139,15 @@ impl fmt::Debug for OriginError {
 impl From<UpstreamError> for OriginError {
     fn from(error: UpstreamError) -> Self {
         match error {
-            UpstreamError::Busy { status, retry_after, .. } => Self::Busy { status, retry_after, answer: None },
+            UpstreamError::Busy {
+                status,
+                retry_after,
+                ..
+            } => Self::Busy {
+                status,
+                retry_after,
+                answer: None,
+            },
             error => Self::Unreachable(error),
         }
     }
@@ -164,7 +177,12 @@ impl OriginError {
 impl Upstream {
     /// Gets `bytes` of a blob that is `length` bytes long. Waits for its turn where the registry is already asked for
     /// much.
-    pub async fn fetch(&self, origin: &BlobOrigin, bytes: Range<u64>, length: u64) -> Result<RangeBody, OriginError> {
+    pub async fn fetch(
+        &self,
+        origin: &BlobOrigin,
+        bytes: Range<u64>,
+        length: u64,
+    ) -> Result<RangeBody, OriginError> {
         let permit = self.turn(origin).await?;
         self.fetch_in_turn(origin, bytes, length, permit).await
     }
@@ -181,7 +199,9 @@ impl Upstream {
     }
 
     async fn turn(&self, origin: &BlobOrigin) -> Result<Option<OwnedSemaphorePermit>, OriginError> {
-        let registry = self.origin_of(&origin.url).map_err(OriginError::Unreachable)?;
+        let registry = self
+            .origin_of(&origin.url)
+            .map_err(OriginError::Unreachable)?;
         Ok(self.limits.fetch(&registry).await)
     }
 
@@ -193,28 +213,41 @@ impl Upstream {
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<RangeBody, OriginError> {
         if bytes.is_empty() || bytes.end > length {
-            return Err(OriginError::Broken("a range outside of the blob was asked for"));
+            return Err(OriginError::Broken(
+                "a range outside of the blob was asked for",
+            ));
         }
         let (bytes, length) = match origin.part {
             Some(FilePart { start, of }) => (start + bytes.start..start + bytes.end, of),
             None => (bytes, length),
         };
-        let response = self.success(origin, self.part_in_place(origin, &bytes)).await?;
+        let response = self
+            .success(origin, self.part_in_place(origin, &bytes))
+            .await?;
         check(&response, &bytes, length)?;
-        Ok(self.body(response, Some(bytes.end - bytes.start), IDLE_TIMEOUT, permit))
+        Ok(self.body(
+            response,
+            Some(bytes.end - bytes.start),
+            IDLE_TIMEOUT,
+            permit,
+        ))
     }
 
     /// Gets all of a file whose length is not known, in the version that `origin` names. Waits for its turn as [`Self::fetch`] does.
     pub async fn fetch_all(&self, origin: &BlobOrigin) -> Result<RangeBody, OriginError> {
         let permit = self.turn(origin).await?;
-        let response = self.success(origin, self.follow(&Method::GET, origin, None)).await?;
+        let response = self
+            .success(origin, self.follow(&Method::GET, origin, None))
+            .await?;
         let headers = response.headers();
         if response.status() != StatusCode::OK || is_encoded(headers) {
             return Err(OriginError::Broken("it is not the file as it is"));
         }
         let length = content_length(headers)?;
         if length.is_none() && !is_chunked(headers) {
-            return Err(OriginError::Broken("its end could not be told from a break"));
+            return Err(OriginError::Broken(
+                "its end could not be told from a break",
+            ));
         }
         Ok(self.body(response, length, MAKING_TIMEOUT, permit))
     }
@@ -229,7 +262,11 @@ impl Upstream {
         if !asked.response.status().is_success() {
             return Err(asked.refusal().await);
         }
-        if origin.version.as_ref().is_some_and(|version| !version.is_of(asked.response.headers())) {
+        if origin
+            .version
+            .as_ref()
+            .is_some_and(|version| !version.is_of(asked.response.headers()))
+        {
             return Err(OriginError::Changed);
         }
         Ok(asked.response)
@@ -243,7 +280,14 @@ impl Upstream {
         permit: Option<OwnedSemaphorePermit>,
     ) -> RangeBody {
         let counter = self.metrics.registry_bytes.clone();
-        RangeBody { body: response.into_body(), left: Bytes::new(), remaining, patience, counter, _permit: permit }
+        RangeBody {
+            body: response.into_body(),
+            left: Bytes::new(),
+            remaining,
+            patience,
+            counter,
+            _permit: permit,
+        }
     }
 }
 
@@ -254,14 +298,19 @@ impl Asked {
         if is_busy(status) {
             let retry_after = retry_after(self.response.headers(), SystemTime::now());
             let answer = Some(Box::new(collected(self.response).await));
-            return OriginError::Busy { status, retry_after, answer };
+            return OriginError::Busy {
+                status,
+                retry_after,
+                answer,
+            };
         }
         match status {
             // Only parts of what it said that it has are asked for.
             StatusCode::RANGE_NOT_SATISFIABLE => OriginError::NoRange,
-            status if status.is_client_error() => {
-                OriginError::Refused { by_registry: self.by_registry, answer: Box::new(collected(self.response).await) }
-            }
+            status if status.is_client_error() => OriginError::Refused {
+                by_registry: self.by_registry,
+                answer: Box::new(collected(self.response).await),
+            },
             status if status.is_server_error() => OriginError::Failed(status),
             _ => OriginError::Broken("its status is neither a success nor an error"),
         }
@@ -277,7 +326,9 @@ async fn collected(response: Response<Incoming>) -> Response<Bytes> {
     let mut bytes = Vec::new();
     let whole = async {
         while let Some(Ok(frame)) = body.frame().await {
-            let Ok(data) = frame.into_data() else { continue };
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
             let room = REFUSAL_BYTES_MAX - bytes.len();
             bytes.extend_from_slice(&data[..data.len().min(room)]);
             if data.len() >= room {
@@ -291,7 +342,11 @@ async fn collected(response: Response<Incoming>) -> Response<Bytes> {
 }
 
 /// Whether a success holds exactly what was asked for.
-fn check(response: &Response<Incoming>, bytes: &Range<u64>, length: u64) -> Result<(), OriginError> {
+fn check(
+    response: &Response<Incoming>,
+    bytes: &Range<u64>,
+    length: u64,
+) -> Result<(), OriginError> {
     let headers = response.headers();
     if is_encoded(headers) {
         // Parts of something else than the blob.
@@ -300,8 +355,8 @@ fn check(response: &Response<Incoming>, bytes: &Range<u64>, length: u64) -> Resu
     let size = content_length(headers)?;
     match response.status() {
         StatusCode::PARTIAL_CONTENT => {
-            let (range, total) =
-                content_range(headers).ok_or(OriginError::Broken("its range is missing or malformed"))?;
+            let (range, total) = content_range(headers)
+                .ok_or(OriginError::Broken("its range is missing or malformed"))?;
             if total != length {
                 return Err(OriginError::OtherLength);
             }
@@ -323,12 +378,19 @@ fn check(response: &Response<Incoming>, bytes: &Range<u64>, length: u64) -> Resu
 
 /// Whether a body is something else than the bytes of the file.
 pub fn is_encoded(headers: &HeaderMap) -> bool {
-    headers.get_all(CONTENT_ENCODING).iter().any(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"identity"))
+    headers
+        .get_all(CONTENT_ENCODING)
+        .iter()
+        .any(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"identity"))
 }
 
 /// Whether the end of a body is marked: chunked is the last coding (RFC 9112, 6.3).
 fn is_chunked(headers: &HeaderMap) -> bool {
-    let last = headers.get_all(TRANSFER_ENCODING).iter().next_back().and_then(|codings| codings.to_str().ok());
+    let last = headers
+        .get_all(TRANSFER_ENCODING)
+        .iter()
+        .next_back()
+        .and_then(|codings| codings.to_str().ok());
     let last = last.and_then(|codings| codings.rsplit(',').next());
     last.is_some_and(|coding| coding.trim().eq_ignore_ascii_case("chunked"))
 }
@@ -336,12 +398,16 @@ fn is_chunked(headers: &HeaderMap) -> bool {
 /// The value of `Content-Length`; several different ones are refused.
 pub fn content_length(headers: &HeaderMap) -> Result<Option<u64>, OriginError> {
     let mut values = headers.get_all(CONTENT_LENGTH).iter();
-    let Some(first) = values.next() else { return Ok(None) };
+    let Some(first) = values.next() else {
+        return Ok(None);
+    };
     if values.any(|value| value != first) {
         return Err(OriginError::Broken("it has two lengths"));
     }
     let length = first.to_str().ok().and_then(decimal);
-    length.map(Some).ok_or(OriginError::Broken("its length is malformed"))
+    length
+        .map(Some)
+        .ok_or(OriginError::Broken("its length is malformed"))
 }
 
 /// The bytes and the total of `Content-Range` (RFC 9110, 14.4). An unknown total is not good enough.
@@ -359,7 +425,9 @@ pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, u64)> {
 
 /// Digits and nothing else: the standard parser takes a sign.
 fn decimal(text: &str) -> Option<u64> {
-    text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
+    text.bytes()
+        .all(|byte| byte.is_ascii_digit())
+        .then(|| text.parse().ok())?
 }
 
 /// The body of a part of a blob. It is read only as fast as it is asked for; dropping it early closes the connection.
@@ -376,7 +444,9 @@ pub struct RangeBody {
 
 impl fmt::Debug for RangeBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RangeBody").field("remaining", &self.remaining).finish_non_exhaustive()
+        f.debug_struct("RangeBody")
+            .field("remaining", &self.remaining)
+            .finish_non_exhaustive()
     }
 }
 
@@ -391,18 +461,27 @@ impl RangeBody {
             match timeout(self.patience, self.body.frame()).await {
                 Err(_) => return Err(OriginError::Stalled),
                 Ok(Some(Err(error))) => return Err(OriginError::Cut(error)),
-                Ok(None) if self.remaining.is_none_or(|remaining| remaining == 0) => return Ok(None),
+                Ok(None) if self.remaining.is_none_or(|remaining| remaining == 0) => {
+                    return Ok(None);
+                }
                 Ok(None) => return Err(OriginError::Broken("it sent fewer bytes than it said")),
                 // Trailers say nothing about a blob.
                 Ok(Some(Ok(frame))) => self.left = frame.into_data().unwrap_or_default(),
             }
             self.counter.inc_by(self.left.len() as u64);
-            if self.remaining.is_some_and(|remaining| self.left.len() as u64 > remaining) {
-                return Err(OriginError::Broken("it sent more bytes than were asked for"));
+            if self
+                .remaining
+                .is_some_and(|remaining| self.left.len() as u64 > remaining)
+            {
+                return Err(OriginError::Broken(
+                    "it sent more bytes than were asked for",
+                ));
             }
         }
         let part = self.left.split_to(self.left.len().min(buf_len.max(1)));
-        self.remaining = self.remaining.map(|remaining| remaining - part.len() as u64);
+        self.remaining = self
+            .remaining
+            .map(|remaining| remaining - part.len() as u64);
         Ok(Some(part))
     }
 }
@@ -414,7 +493,13 @@ mod tests {
 
     #[test]
     fn content_range_is_read_strictly() {
-        let read = |text: &str| content_range(&[(CONTENT_RANGE, text.parse().unwrap())].into_iter().collect());
+        let read = |text: &str| {
+            content_range(
+                &[(CONTENT_RANGE, text.parse().unwrap())]
+                    .into_iter()
+                    .collect(),
+            )
+        };
         assert_eq!(read("bytes 0-9/10"), Some((0..10, 10)));
         assert_eq!(read("bytes 5-5/10"), Some((5..6, 10)));
         for text in [
@@ -435,10 +520,27 @@ mod tests {
     // S17
     #[test]
     fn an_origin_prints_no_secret() {
-        let headers = ["authorization", "cookie", "proxy-authorization", "x-api-key"]
-            .map(|name| (name.parse::<http::HeaderName>().unwrap(), "s3cret".parse().unwrap()));
-        let url = "https://user:s3cret@registry.example.org/v2/a/blobs/b?token=s3cret".parse().unwrap();
-        let origin = BlobOrigin { url, headers: headers.into_iter().collect(), version: None, part: None };
+        let headers = [
+            "authorization",
+            "cookie",
+            "proxy-authorization",
+            "x-api-key",
+        ]
+        .map(|name| {
+            (
+                name.parse::<http::HeaderName>().unwrap(),
+                "s3cret".parse().unwrap(),
+            )
+        });
+        let url = "https://user:s3cret@registry.example.org/v2/a/blobs/b?token=s3cret"
+            .parse()
+            .unwrap();
+        let origin = BlobOrigin {
+            url,
+            headers: headers.into_iter().collect(),
+            version: None,
+            part: None,
+        };
         let text = format!("{origin:?} {origin:#?}");
         assert!(!text.contains("s3cret"), "{text}");
         assert!(text.contains("registry.example.org"), "{text}");

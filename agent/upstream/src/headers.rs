@@ -3,10 +3,11 @@
 use std::fmt;
 
 use http::header::{
-    ACCEPT, ACCEPT_CHARSET, ACCEPT_ENCODING, ACCEPT_LANGUAGE, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE,
-    DATE, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH,
-    IF_RANGE, IF_UNMODIFIED_SINCE, ORIGIN, PRAGMA, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, RANGE, REFERER, TE,
-    TRAILER, TRANSFER_ENCODING, UPGRADE, USER_AGENT, VIA,
+    ACCEPT, ACCEPT_CHARSET, ACCEPT_ENCODING, ACCEPT_LANGUAGE, CACHE_CONTROL, CONNECTION,
+    CONTENT_LENGTH, CONTENT_TYPE, DATE, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName,
+    HeaderValue, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, ORIGIN,
+    PRAGMA, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, RANGE, REFERER, TE, TRAILER,
+    TRANSFER_ENCODING, UPGRADE, USER_AGENT, VIA,
 };
 
 /// Headers that speak of one connection (RFC 9110, 7.6.1), and those meant for a proxy, which the agent is.
@@ -40,7 +41,14 @@ const ABOUT_THE_REQUEST: [HeaderName; 11] = [
 
 /// All that another host gets to see after a redirect. A list of what goes rather than of what stays, since registries
 /// know other credentials than `Authorization` and `Cookie`.
-const FOR_STRANGERS: [HeaderName; 6] = [ACCEPT, ACCEPT_LANGUAGE, CACHE_CONTROL, IF_RANGE, RANGE, USER_AGENT];
+const FOR_STRANGERS: [HeaderName; 6] = [
+    ACCEPT,
+    ACCEPT_LANGUAGE,
+    CACHE_CONTROL,
+    IF_RANGE,
+    RANGE,
+    USER_AGENT,
+];
 
 /// Headers that say nothing about who asks. Every other one counts as part of the asker's credentials.
 const ANONYMOUS: [HeaderName; 18] = [
@@ -65,8 +73,20 @@ const ANONYMOUS: [HeaderName; 18] = [
 ];
 
 /// Parts of the names of headers that hold a credential, or say who asks.
-const CREDENTIAL_WORDS: [&str; 12] =
-    ["auth", "token", "key", "secret", "cookie", "pass", "cred", "sign", "user", "identity", "cert", "x-jfrog-art-api"];
+const CREDENTIAL_WORDS: [&str; 12] = [
+    "auth",
+    "token",
+    "key",
+    "secret",
+    "cookie",
+    "pass",
+    "cred",
+    "sign",
+    "user",
+    "identity",
+    "cert",
+    "x-jfrog-art-api",
+];
 
 /// Removes what belongs to one connection, headers named by `Connection` included.
 pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
@@ -98,7 +118,12 @@ pub(super) fn for_blob(client: &HeaderMap) -> HeaderMap {
 pub(super) fn for_stranger(headers: &HeaderMap) -> HeaderMap {
     let mut kept: HeaderMap = FOR_STRANGERS
         .iter()
-        .flat_map(|name| headers.get_all(name).iter().map(|value| (name.clone(), value.clone())))
+        .flat_map(|name| {
+            headers
+                .get_all(name)
+                .iter()
+                .map(|value| (name.clone(), value.clone()))
+        })
         .collect();
     kept.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     kept
@@ -122,14 +147,23 @@ impl Credential {
     ///
     /// For whatever the source is asked about each time.
     pub fn named(headers: &HeaderMap) -> Self {
-        Self::over(headers, |name| CREDENTIAL_WORDS.iter().any(|word| name.as_str().contains(word)))
+        Self::over(headers, |name| {
+            CREDENTIAL_WORDS
+                .iter()
+                .any(|word| name.as_str().contains(word))
+        })
     }
 
     fn over(headers: &HeaderMap, counts: impl Fn(&HeaderName) -> bool) -> Self {
         let harmless = |name: &HeaderName| {
-            [&HOP_BY_HOP[..], &ABOUT_THE_REQUEST, &ANONYMOUS].iter().any(|list| list.contains(name))
+            [&HOP_BY_HOP[..], &ABOUT_THE_REQUEST, &ANONYMOUS]
+                .iter()
+                .any(|list| list.contains(name))
         };
-        let mut names: Vec<&HeaderName> = headers.keys().filter(|name| !harmless(name) && counts(name)).collect();
+        let mut names: Vec<&HeaderName> = headers
+            .keys()
+            .filter(|name| !harmless(name) && counts(name))
+            .collect();
         names.sort_by_key(|name| name.as_str());
         let mut hasher = blake3::Hasher::new();
         for name in names {
@@ -169,10 +203,22 @@ pub struct Redacted<'a>(pub &'a HeaderMap);
 
 impl fmt::Debug for Redacted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let harmless = [ACCEPT, ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, RANGE, USER_AGENT];
+        let harmless = [
+            ACCEPT,
+            ACCEPT_ENCODING,
+            CONTENT_LENGTH,
+            CONTENT_TYPE,
+            HOST,
+            RANGE,
+            USER_AGENT,
+        ];
         f.debug_map()
             .entries(self.0.iter().map(|(name, value)| {
-                let shown = if harmless.contains(name) { value.to_str().unwrap_or("(not text)") } else { "(redacted)" };
+                let shown = if harmless.contains(name) {
+                    value.to_str().unwrap_or("(not text)")
+                } else {
+                    "(redacted)"
+                };
                 (name.as_str(), shown)
             }))
             .finish()
@@ -187,7 +233,12 @@ mod tests {
     fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
         pairs
             .iter()
-            .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), HeaderValue::from_str(value).unwrap()))
+            .map(|(name, value)| {
+                (
+                    name.parse::<HeaderName>().unwrap(),
+                    HeaderValue::from_str(value).unwrap(),
+                )
+            })
             .collect()
     }
 
@@ -229,18 +280,40 @@ mod tests {
             ("user-agent", "docker"),
         ]);
         let own = for_blob(&client);
-        assert_eq!(names(&own), ["accept-encoding", "authorization", "cookie", "user-agent", "x-registry-key"]);
+        assert_eq!(
+            names(&own),
+            [
+                "accept-encoding",
+                "authorization",
+                "cookie",
+                "user-agent",
+                "x-registry-key"
+            ]
+        );
         assert_eq!(own[ACCEPT_ENCODING], "identity");
-        assert_eq!(names(&for_stranger(&own)), ["accept-encoding", "user-agent"]);
+        assert_eq!(
+            names(&for_stranger(&own)),
+            ["accept-encoding", "user-agent"]
+        );
     }
 
     #[test]
     fn a_credential_is_what_could_tell_two_askers_apart() {
         let of = |pairs: &[(&str, &str)]| Credential::of(&headers(pairs));
         let anonymous = of(&[]);
-        assert_eq!(of(&[("user-agent", "docker"), ("range", "bytes=0-1"), ("host", "h")]), anonymous);
+        assert_eq!(
+            of(&[
+                ("user-agent", "docker"),
+                ("range", "bytes=0-1"),
+                ("host", "h")
+            ]),
+            anonymous
+        );
         let a = of(&[("authorization", "Bearer a")]);
-        assert_eq!(of(&[("user-agent", "skopeo"), ("authorization", "Bearer a")]), a);
+        assert_eq!(
+            of(&[("user-agent", "skopeo"), ("authorization", "Bearer a")]),
+            a
+        );
         for other in [
             of(&[("authorization", "Bearer b")]),
             of(&[("cookie", "Bearer a")]),
@@ -299,6 +372,9 @@ mod tests {
         ]);
         let text = format!("{:?} {:?}", Redacted(&map), Credential::of(&map));
         assert!(!text.contains("s3cret"), "{text}");
-        assert!(text.contains("docker") && text.contains("authorization"), "{text}");
+        assert!(
+            text.contains("docker") && text.contains("authorization"),
+            "{text}"
+        );
     }
 }

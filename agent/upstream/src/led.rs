@@ -47,5 +47,9 @@ impl Led {
 }
 
 fn question(origin: &BlobOrigin) -> Question {
-    (origin.url.to_string(), Credential::named(&origin.headers), origin.version.is_none())
+    (
+        origin.url.to_string(),
+        Credential::named(&origin.headers),
+        origin.version.is_none(),
+    )
 }

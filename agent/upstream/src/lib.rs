@@ -150,9 +150,11 @@ impl UpstreamError {
         match self {
             Self::Target(_) => true,
             Self::Dial(error) => error.is_refused(),
-            Self::Setup(_) | Self::Login { .. } | Self::Exchange { .. } | Self::Busy { .. } | Self::TimedOut { .. } => {
-                false
-            }
+            Self::Setup(_)
+            | Self::Login { .. }
+            | Self::Exchange { .. }
+            | Self::Busy { .. }
+            | Self::TimedOut { .. } => false,
         }
     }
 }
@@ -176,15 +178,33 @@ impl Upstream {
     }
 
     /// The same with proxies from elsewhere.
-    pub fn through(proxies: Proxies, settings: Settings, metrics: Arc<Metrics>) -> Result<Self, UpstreamError> {
-        let private = settings.policies.iter().filter(|(_, policy)| !policy.authorities.is_empty());
-        let tls = RegistryTls::new(private.map(|(host, policy)| (host.clone(), &policy.authorities[..])))?;
+    pub fn through(
+        proxies: Proxies,
+        settings: Settings,
+        metrics: Arc<Metrics>,
+    ) -> Result<Self, UpstreamError> {
+        let private = settings
+            .policies
+            .iter()
+            .filter(|(_, policy)| !policy.authorities.is_empty());
+        let tls = RegistryTls::new(
+            private.map(|(host, policy)| (host.clone(), &policy.authorities[..])),
+        )?;
         Ok(Self::with_tls(proxies, settings, tls, metrics))
     }
 
     /// One that trusts whom `tls` trusts, whatever the settings say of CAs.
-    pub fn with_tls(proxies: Proxies, settings: Settings, tls: RegistryTls, metrics: Arc<Metrics>) -> Self {
-        let Settings { policies, listeners, mut local_hosts } = settings;
+    pub fn with_tls(
+        proxies: Proxies,
+        settings: Settings,
+        tls: RegistryTls,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let Settings {
+            policies,
+            listeners,
+            mut local_hosts,
+        } = settings;
         let mut insecure = Vec::new();
         for (host, _) in policies.iter().filter(|(_, policy)| policy.insecure_http) {
             tracing::warn!(registry = %host, "this registry is talked to without TLS, as configured");
@@ -192,9 +212,21 @@ impl Upstream {
         }
         insecure.sort_by_key(|pattern| pattern.host.port.is_none());
         local_hosts.extend(policies.into_keys());
-        let egress = Arc::new(Egress::new(Dialer::new(&listeners, local_hosts), proxies, tls));
+        let egress = Arc::new(Egress::new(
+            Dialer::new(&listeners, local_hosts),
+            proxies,
+            tls,
+        ));
         let pool = Pool::new(egress.clone());
-        Self { egress, insecure, pool, limits: Limits::new(), led: Led::new(), logins: Vec::new(), metrics }
+        Self {
+            egress,
+            insecure,
+            pool,
+            limits: Limits::new(),
+            led: Led::new(),
+            logins: Vec::new(),
+            metrics,
+        }
     }
 
     /// Reads everything below `via` with the credentials in `file`, whoever the client is.
@@ -205,15 +237,21 @@ impl Upstream {
 
     /// Passes one request on to where its absolute URI says, streaming both bodies. Headers that belong to one
     /// connection are taken out on both ways, the host is the URI's, all else stays as it is. Redirects are answers.
-    pub async fn send(&self, request: Request<ProxyBody>) -> Result<Response<Incoming>, UpstreamError> {
+    pub async fn send(
+        &self,
+        request: Request<ProxyBody>,
+    ) -> Result<Response<Incoming>, UpstreamError> {
         let (mut head, body) = request.into_parts();
         let target = self.target(&head.uri)?;
         headers::strip_hop_by_hop(&mut head.headers);
-        let mut response = if body.is_end_stream() && matches!(head.method, Method::GET | Method::HEAD) {
-            self.ask(Purpose::Pass, &target, &head.method, &head.headers).await?
-        } else {
-            self.exchange(Purpose::Upload, &target, &head.method, head.headers, body).await?
-        };
+        let mut response =
+            if body.is_end_stream() && matches!(head.method, Method::GET | Method::HEAD) {
+                self.ask(Purpose::Pass, &target, &head.method, &head.headers)
+                    .await?
+            } else {
+                self.exchange(Purpose::Upload, &target, &head.method, head.headers, body)
+                    .await?
+            };
         headers::strip_hop_by_hop(response.headers_mut());
         Ok(response)
     }
@@ -246,9 +284,14 @@ impl Upstream {
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        let covering = self.logins.iter().filter_map(|login| Some((login, login.repository(target)?)));
+        let covering = self
+            .logins
+            .iter()
+            .filter_map(|login| Some((login, login.repository(target)?)));
         match covering.min_by_key(|(_, repository)| repository.len()) {
-            Some(login) => Box::pin(self.ask_logged_in(login, purpose, target, method, headers.clone())).await,
+            Some(login) => {
+                Box::pin(self.ask_logged_in(login, purpose, target, method, headers.clone())).await
+            }
             None => self.ask_as_given(purpose, target, method, headers).await,
         }
     }
@@ -266,14 +309,22 @@ impl Upstream {
         let (origin, credential) = (target.origin(), Credential::named(headers));
         if let Some(Pause { status, until }) = self.limits.paused(&origin, credential) {
             let retry_after = until.saturating_duration_since(Instant::now());
-            return Err(UpstreamError::Busy { host: target.host.clone(), status, retry_after });
+            return Err(UpstreamError::Busy {
+                host: target.host.clone(),
+                status,
+                retry_after,
+            });
         }
         if purpose == Purpose::Blob && *method == Method::GET {
             self.metrics.registry_requests.inc();
         }
-        let answer = match self.exchange(purpose, target, method, headers.clone(), ProxyBody::empty()).await {
+        let answer = match self
+            .exchange(purpose, target, method, headers.clone(), ProxyBody::empty())
+            .await
+        {
             Err(UpstreamError::Exchange { source, .. }) if was_closed(&source) => {
-                self.exchange(purpose, target, method, headers.clone(), ProxyBody::empty()).await
+                self.exchange(purpose, target, method, headers.clone(), ProxyBody::empty())
+                    .await
             }
             answer => answer,
         }?;
@@ -303,9 +354,18 @@ impl Upstream {
         if !target.https
             && let Some(credentials) = self.egress.credentials(&target.host, target.port)
         {
-            request.headers_mut().insert(PROXY_AUTHORIZATION, credentials);
+            request
+                .headers_mut()
+                .insert(PROXY_AUTHORIZATION, credentials);
         }
-        let answer = self.pool.client(Key { credential, purpose, ca: target.ca }).request(request);
+        let answer = self
+            .pool
+            .client(Key {
+                credential,
+                purpose,
+                ca: target.ca,
+            })
+            .request(request);
         let answered = match patience {
             Some(patience) => timeout(patience, answer).await.ok(),
             None => tokio::select! {
@@ -316,7 +376,9 @@ impl Upstream {
         match answered {
             Some(Ok(response)) => Ok(response),
             Some(Err(error)) => Err(failed(&target.host, error)),
-            None => Err(UpstreamError::TimedOut { host: target.host.clone() }),
+            None => Err(UpstreamError::TimedOut {
+                host: target.host.clone(),
+            }),
         }
     }
 }
@@ -326,7 +388,9 @@ impl Upstream {
 fn patience(purpose: Purpose, method: &Method, target: &Target) -> Option<Duration> {
     match *method {
         // One that stands for another, Nexus for example, says nothing before it has the whole layer.
-        Method::GET if purpose == Purpose::Blob || target.uri.path().contains("/blobs/") => Some(times::WORK_MAX),
+        Method::GET if purpose == Purpose::Blob || target.uri.path().contains("/blobs/") => {
+            Some(times::WORK_MAX)
+        }
         Method::GET | Method::HEAD => Some(QUESTION_TIMEOUT),
         _ => None,
     }
@@ -347,17 +411,23 @@ async fn quiet(moved: tokio::sync::watch::Receiver<Instant>) {
 fn failed(host: &str, error: hyper_util::client::legacy::Error) -> UpstreamError {
     match cause::<DialError>(&error) {
         Some(dial) => UpstreamError::Dial(dial.clone()),
-        None => UpstreamError::Exchange { host: host.to_owned(), source: error },
+        None => UpstreamError::Exchange {
+            host: host.to_owned(),
+            source: error,
+        },
     }
 }
 
 /// Whether the connection ended, or was found to lead nowhere, before any of the answer came.
 fn was_closed(error: &hyper_util::client::legacy::Error) -> bool {
-    cause::<hyper::Error>(error).is_some_and(|http| http.is_incomplete_message() || http.is_canceled())
-        || cause::<std::io::Error>(error).is_some_and(|error| error.kind() == std::io::ErrorKind::TimedOut)
+    cause::<hyper::Error>(error)
+        .is_some_and(|http| http.is_incomplete_message() || http.is_canceled())
+        || cause::<std::io::Error>(error)
+            .is_some_and(|error| error.kind() == std::io::ErrorKind::TimedOut)
 }
 
 /// The first error of this type behind another one.
 fn cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
-    std::iter::successors(error.source(), |&error| error.source()).find_map(|error| error.downcast_ref())
+    std::iter::successors(error.source(), |&error| error.source())
+        .find_map(|error| error.downcast_ref())
 }

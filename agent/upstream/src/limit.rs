@@ -51,7 +51,10 @@ pub(super) struct Pause {
 
 impl Limits {
     pub(super) fn new() -> Self {
-        Self { gates: Mutex::new(LruCache::new(REGISTRIES_MAX)), pauses: Mutex::new(LruCache::new(PAUSES_MAX)) }
+        Self {
+            gates: Mutex::new(LruCache::new(REGISTRIES_MAX)),
+            pauses: Mutex::new(LruCache::new(PAUSES_MAX)),
+        }
     }
 
     /// Waits for a fetch's turn. The turn ends when the permit is dropped.
@@ -106,12 +109,18 @@ impl Limits {
 
 /// Whether a status asks to be left alone for a while.
 pub(super) fn is_busy(status: StatusCode) -> bool {
-    matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
+    matches!(
+        status,
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+    )
 }
 
 /// What a busy registry asks for in `Retry-After`, seconds or a date (RFC 9110, 10.2.3), within bounds.
 pub(super) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
-    let Some(text) = headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()) else {
+    let Some(text) = headers
+        .get(RETRY_AFTER)
+        .and_then(|value| value.to_str().ok())
+    else {
         return times::PAUSE;
     };
     let text = text.trim();
@@ -144,21 +153,37 @@ mod tests {
             (Some("soon"), 1),
             (None, 1),
         ] {
-            let headers = text.map(|text| (RETRY_AFTER, text.parse().unwrap())).into_iter().collect();
-            assert_eq!(retry_after(&headers, now), Duration::from_secs(expected), "{text:?}");
+            let headers = text
+                .map(|text| (RETRY_AFTER, text.parse().unwrap()))
+                .into_iter()
+                .collect();
+            assert_eq!(
+                retry_after(&headers, now),
+                Duration::from_secs(expected),
+                "{text:?}"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_pause_holds_for_whom_it_is_meant_and_ends() {
         let who = Credential::of(&HeaderMap::new());
-        for (status, for_others) in [(StatusCode::TOO_MANY_REQUESTS, false), (StatusCode::SERVICE_UNAVAILABLE, true)] {
+        for (status, for_others) in [
+            (StatusCode::TOO_MANY_REQUESTS, false),
+            (StatusCode::SERVICE_UNAVAILABLE, true),
+        ] {
             let limits = Limits::new();
-            let pause = Pause { status, until: Instant::now() + Duration::from_secs(5) };
+            let pause = Pause {
+                status,
+                until: Instant::now() + Duration::from_secs(5),
+            };
             limits.pause("https://a:443", who, pause);
             assert_eq!(limits.paused("https://a:443", who), Some(pause));
             assert_eq!(limits.paused("https://b:443", who), None);
-            assert_eq!(limits.paused("https://a:443", who.with_query(Some("x"))), Some(pause).filter(|_| for_others));
+            assert_eq!(
+                limits.paused("https://a:443", who.with_query(Some("x"))),
+                Some(pause).filter(|_| for_others)
+            );
             tokio::time::advance(Duration::from_secs(5)).await;
             assert_eq!(limits.paused("https://a:443", who), None);
         }

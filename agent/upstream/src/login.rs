@@ -40,7 +40,11 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn new(via: Target, file: PathBuf) -> Self {
-        Self { via, file, accepted: Mutex::new(LruCache::new(REPOSITORIES_MAX)) }
+        Self {
+            via,
+            file,
+            accepted: Mutex::new(LruCache::new(REPOSITORIES_MAX)),
+        }
     }
 
     /// The repository that a request is for, if the login covers it. The root of the API has an empty one.
@@ -55,10 +59,15 @@ impl Login {
         }
         // The registry may resolve dots and escapes to a path outside the folder.
         let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);
-        let is_plain = |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(is_letter);
-        let below = path.strip_prefix(&folder).filter(|below| below.split('/').all(is_plain))?;
+        let is_plain =
+            |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(is_letter);
+        let below = path
+            .strip_prefix(&folder)
+            .filter(|below| below.split('/').all(is_plain))?;
         let (repository, kind) = below.rsplit_once('/')?.0.rsplit_once('/')?;
-        ["manifests", "blobs", "tags", "referrers"].contains(&kind).then_some(repository)
+        ["manifests", "blobs", "tags", "referrers"]
+            .contains(&kind)
+            .then_some(repository)
     }
 }
 
@@ -73,19 +82,29 @@ impl Upstream {
         mut headers: HeaderMap,
     ) -> Result<Response<Incoming>, UpstreamError> {
         headers.remove(AUTHORIZATION);
-        headers.extend(lock(&login.accepted).get(repository).map(|value| (AUTHORIZATION, value.clone())));
+        headers.extend(
+            lock(&login.accepted)
+                .get(repository)
+                .map(|value| (AUTHORIZATION, value.clone())),
+        );
         let answer = self.ask_as_given(purpose, target, method, &headers).await?;
         if answer.status() != StatusCode::UNAUTHORIZED {
             return Ok(answer);
         }
-        let challenge = answer.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
+        let challenge = answer
+            .headers()
+            .get(WWW_AUTHENTICATE)
+            .and_then(|value| value.to_str().ok());
         let authorization = self.log_in(login, challenge.unwrap_or_default()).await?;
         headers.insert(AUTHORIZATION, authorization.clone());
         let answer = self.ask_as_given(purpose, target, method, &headers).await?;
         // With the challenge, the client would send its own password to this registry's token server.
         if answer.status() == StatusCode::UNAUTHORIZED {
             lock(&login.accepted).pop(repository);
-            return Err(failure(login, "the registry refuses them for this repository"));
+            return Err(failure(
+                login,
+                "the registry refuses them for this repository",
+            ));
         }
         lock(&login.accepted).put(repository.to_owned(), authorization);
         Ok(answer)
@@ -93,34 +112,66 @@ impl Upstream {
 
     /// The `Authorization` that answers a challenge.
     async fn log_in(&self, login: &Login, challenge: &str) -> Result<HeaderValue, UpstreamError> {
-        let text = read(&login.file).await.map_err(|error| failure(login, error))?;
-        let basic = basic_credentials(&text, &login.via.uri).map_err(|error| failure(login, error))?;
-        let Some(server) = token::server(challenge) else { return Ok(basic) };
-        let server = Target { ca: self.egress.private_ca(&login.via.host, login.via.port), ..self.target(&server)? };
+        let text = read(&login.file)
+            .await
+            .map_err(|error| failure(login, error))?;
+        let basic =
+            basic_credentials(&text, &login.via.uri).map_err(|error| failure(login, error))?;
+        let Some(server) = token::server(challenge) else {
+            return Ok(basic);
+        };
+        let server = Target {
+            ca: self.egress.private_ca(&login.via.host, login.via.port),
+            ..self.target(&server)?
+        };
         if login.via.https && !server.https {
             return Err(failure(login, "its token server has no TLS"));
         }
         let headers = HeaderMap::from_iter([(AUTHORIZATION, basic)]);
-        let answer = self.ask_as_given(Purpose::Pass, &server, &Method::GET, &headers).await?;
+        let answer = self
+            .ask_as_given(Purpose::Pass, &server, &Method::GET, &headers)
+            .await?;
         let status = answer.status();
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             let status = StatusCode::SERVICE_UNAVAILABLE;
-            return Err(UpstreamError::Busy { host: server.host, status, retry_after: darter_swarm::times::PAUSE });
+            return Err(UpstreamError::Busy {
+                host: server.host,
+                status,
+                retry_after: darter_swarm::times::PAUSE,
+            });
         }
-        let body =
-            timeout(QUESTION_TIMEOUT, Limited::new(answer.into_body(), CREDENTIALS_BYTES_MAX as usize).collect()).await;
-        let bearer = body.ok().and_then(Result::ok).and_then(|body| token::bearer(&body.to_bytes()));
-        bearer.ok_or_else(|| failure(login, format!("its token server answered {status} without a token")))
+        let body = timeout(
+            QUESTION_TIMEOUT,
+            Limited::new(answer.into_body(), CREDENTIALS_BYTES_MAX as usize).collect(),
+        )
+        .await;
+        let bearer = body
+            .ok()
+            .and_then(Result::ok)
+            .and_then(|body| token::bearer(&body.to_bytes()));
+        bearer.ok_or_else(|| {
+            failure(
+                login,
+                format!("its token server answered {status} without a token"),
+            )
+        })
     }
 }
 
 fn failure(login: &Login, reason: impl ToString) -> UpstreamError {
-    UpstreamError::Login { host: login.via.host.clone(), reason: reason.to_string() }
+    UpstreamError::Login {
+        host: login.via.host.clone(),
+        reason: reason.to_string(),
+    }
 }
 
 async fn read(file: &Path) -> std::io::Result<String> {
     let mut text = String::new();
-    tokio::fs::File::open(file).await?.take(CREDENTIALS_BYTES_MAX).read_to_string(&mut text).await?;
+    tokio::fs::File::open(file)
+        .await?
+        .take(CREDENTIALS_BYTES_MAX)
+        .read_to_string(&mut text)
+        .await?;
     Ok(text)
 }
 
@@ -131,24 +182,42 @@ async fn read(file: &Path) -> std::io::Result<String> {
 pub fn basic_credentials(text: &str, registry: &Uri) -> Result<HeaderValue, &'static str> {
     let text = text.trim_start_matches('\u{feff}').trim();
     let encoded = if text.starts_with('{') {
-        docker_login(text, registry).ok_or("the file has no password for the host of `via` under \"auths\"")?
+        docker_login(text, registry)
+            .ok_or("the file has no password for the host of `via` under \"auths\"")?
     } else if text.contains(':') && !text.contains(char::is_control) {
         STANDARD.encode(text)
     } else {
         return Err("the file is neither one line of USER:PASSWORD nor docker's config.json");
     };
-    let mut value =
-        HeaderValue::try_from(format!("Basic {encoded}")).map_err(|_| "\"auth\" in the file is not base64")?;
+    let mut value = HeaderValue::try_from(format!("Basic {encoded}"))
+        .map_err(|_| "\"auth\" in the file is not base64")?;
     value.set_sensitive(true);
     Ok(value)
 }
 
 fn docker_login(text: &str, registry: &Uri) -> Option<String> {
-    let host = |url: &Uri| Some(url.authority()?.as_str().parse::<HostPort>().ok()?.in_image_names());
+    let host = |url: &Uri| {
+        Some(
+            url.authority()?
+                .as_str()
+                .parse::<HostPort>()
+                .ok()?
+                .in_image_names(),
+        )
+    };
     let config: Value = serde_json::from_str(text).ok()?;
     let is_meant = |key: &str| key.parse().is_ok_and(|key| host(&key) == host(registry));
-    let (_, entry) = config["auths"].as_object()?.iter().find(|(key, _)| is_meant(key))?;
-    let apart = || Some(STANDARD.encode(format!("{}:{}", entry["username"].as_str()?, entry["password"].as_str()?)));
+    let (_, entry) = config["auths"]
+        .as_object()?
+        .iter()
+        .find(|(key, _)| is_meant(key))?;
+    let apart = || {
+        Some(STANDARD.encode(format!(
+            "{}:{}",
+            entry["username"].as_str()?,
+            entry["password"].as_str()?
+        )))
+    };
     entry["auth"].as_str().map(str::to_owned).or_else(apart)
 }
 
@@ -162,13 +231,19 @@ mod tests {
         let login = Login::new(target("https://cache.example/v2/hub"), PathBuf::new());
         for (url, repository) in [
             ("https://cache.example/v2/", Some("")),
-            ("https://cache.example:443/v2/hub/library/a/manifests/1", Some("library/a")),
+            (
+                "https://cache.example:443/v2/hub/library/a/manifests/1",
+                Some("library/a"),
+            ),
             ("https://cache.example/v2/hub/a/blobs/sha256:ab", Some("a")),
             ("http://cache.example/v2/hub/a/manifests/1", None),
             ("https://other.example/v2/hub/a/manifests/1", None),
             ("https://cache.example/v2/hubs/a/manifests/1", None),
             ("https://cache.example/v2/hub/../vault/manifests/1", None),
-            ("https://cache.example/v2/hub/%2e%2e/vault/manifests/1", None),
+            (
+                "https://cache.example/v2/hub/%2e%2e/vault/manifests/1",
+                None,
+            ),
             ("https://cache.example/v2/hub/token", None),
             ("https://cache.example/v2/_catalog", None),
         ] {
@@ -187,7 +262,13 @@ mod tests {
         ] {
             assert_eq!(read(text).unwrap(), "Basic YTpi", "{text}");
         }
-        for text in ["", "a", "a:b\nc:d", "{", r#"{"auths": {"cache.example:5000": {"auth": "YTpi"}}}"#] {
+        for text in [
+            "",
+            "a",
+            "a:b\nc:d",
+            "{",
+            r#"{"auths": {"cache.example:5000": {"auth": "YTpi"}}}"#,
+        ] {
             assert!(read(text).is_err(), "{text}");
         }
     }

@@ -75,7 +75,11 @@ pub(super) struct Pool {
 
 impl Pool {
     pub(super) fn new(egress: Arc<Egress>) -> Self {
-        Self { egress, clients: Mutex::new(LruCache::new(CLIENTS_MAX)), connections: Arc::default() }
+        Self {
+            egress,
+            clients: Mutex::new(LruCache::new(CLIENTS_MAX)),
+            connections: Arc::default(),
+        }
     }
 
     /// The client whose connections are kept apart by `key`.
@@ -88,7 +92,11 @@ impl Pool {
                 .pool_max_idle_per_host(IDLE_MAX)
                 .http1_max_buf_size(READ_BYTES_MAX)
                 .http1_max_headers(HEADERS_MAX)
-                .build(Connector { egress: self.egress.clone(), purpose: key.purpose, ca: key.ca })
+                .build(Connector {
+                    egress: self.egress.clone(),
+                    purpose: key.purpose,
+                    ca: key.ca,
+                })
         };
         lock(&self.clients).get_or_insert(key, build).clone()
     }
@@ -105,7 +113,9 @@ where
 {
     fn execute(&self, connection: F) {
         // Without the pool the connection is dropped, and with it the request that wanted it.
-        let Some(connections) = self.0.upgrade() else { return };
+        let Some(connections) = self.0.upgrade() else {
+            return;
+        };
         let mut connections = lock(&connections);
         while connections.try_join_next().is_some() {}
         connections.spawn(async {
@@ -131,7 +141,11 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Self { egress, purpose, ca } = self.clone();
+        let Self {
+            egress,
+            purpose,
+            ca,
+        } = self.clone();
         Box::pin(async move {
             let (receive_bytes, unheard_max) = match purpose {
                 Purpose::Pass => (None, Some(UNHEARD_MAX)),

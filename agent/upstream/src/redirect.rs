@@ -38,7 +38,11 @@ impl Asked {
 impl Upstream {
     /// Asks for a part of a blob as [`Self::follow`] does, and once more if the host that the registry redirected to refuses: a
     /// signed URL expires, and the registry gives a fresh one.
-    pub async fn part(&self, origin: &BlobOrigin, range: &Range<u64>) -> Result<Asked, OriginError> {
+    pub async fn part(
+        &self,
+        origin: &BlobOrigin,
+        range: &Range<u64>,
+    ) -> Result<Asked, OriginError> {
         let asked = self.led_part(origin, range).await?;
         let status = asked.response.status();
         if asked.by_registry || !status.is_client_error() || is_busy(status) {
@@ -48,12 +52,35 @@ impl Upstream {
     }
 
     /// The same from where the registry has led this client lately, if it has. So it says nothing about the client's rights.
-    pub(super) async fn part_in_place(&self, origin: &BlobOrigin, range: &Range<u64>) -> Result<Asked, OriginError> {
-        let Some(target) = self.led.place(origin) else { return self.part(origin, range).await };
-        let headers = headers::for_stranger(&with_range(&headers::for_blob(&origin.headers), Some(range)));
-        let start = Start { target, by_registry: false };
-        match self.chase(Purpose::Blob, origin.version.is_none(), &Method::GET, start, headers).await {
-            Ok((asked, _)) if is_of_version(origin, &asked) || is_busy(asked.response.status()) => Ok(asked),
+    pub(super) async fn part_in_place(
+        &self,
+        origin: &BlobOrigin,
+        range: &Range<u64>,
+    ) -> Result<Asked, OriginError> {
+        let Some(target) = self.led.place(origin) else {
+            return self.part(origin, range).await;
+        };
+        let headers = headers::for_stranger(&with_range(
+            &headers::for_blob(&origin.headers),
+            Some(range),
+        ));
+        let start = Start {
+            target,
+            by_registry: false,
+        };
+        match self
+            .chase(
+                Purpose::Blob,
+                origin.version.is_none(),
+                &Method::GET,
+                start,
+                headers,
+            )
+            .await
+        {
+            Ok((asked, _)) if is_of_version(origin, &asked) || is_busy(asked.response.status()) => {
+                Ok(asked)
+            }
             _ => {
                 self.led.forget(origin);
                 self.part(origin, range).await
@@ -62,10 +89,22 @@ impl Upstream {
     }
 
     /// Asks the registry for a part, and notes where it has led.
-    async fn led_part(&self, origin: &BlobOrigin, range: &Range<u64>) -> Result<Asked, OriginError> {
+    async fn led_part(
+        &self,
+        origin: &BlobOrigin,
+        range: &Range<u64>,
+    ) -> Result<Asked, OriginError> {
         let headers = with_range(&headers::for_blob(&origin.headers), Some(range));
         let start = self.start(&origin.url)?;
-        let (asked, place) = self.chase(Purpose::Blob, origin.version.is_none(), &Method::GET, start, headers).await?;
+        let (asked, place) = self
+            .chase(
+                Purpose::Blob,
+                origin.version.is_none(),
+                &Method::GET,
+                start,
+                headers,
+            )
+            .await?;
         if !asked.by_registry && asked.response.status().is_success() {
             self.led.note(origin, place);
         }
@@ -86,17 +125,39 @@ impl Upstream {
     ) -> Result<Asked, OriginError> {
         let headers = with_range(&headers::for_blob(&origin.headers), range);
         let start = self.start(&origin.url)?;
-        Ok(self.chase(Purpose::Blob, origin.version.is_none(), method, start, headers).await?.0)
+        Ok(self
+            .chase(
+                Purpose::Blob,
+                origin.version.is_none(),
+                method,
+                start,
+                headers,
+            )
+            .await?
+            .0)
     }
 
     /// Asks for any file as [`Self::follow`] does for one without a digest, with exactly these headers.
-    pub async fn get(&self, method: &Method, url: &Uri, headers: HeaderMap) -> Result<Asked, OriginError> {
-        Ok(self.chase(Purpose::Pass, false, method, self.start(url)?, headers).await?.0)
+    pub async fn get(
+        &self,
+        method: &Method,
+        url: &Uri,
+        headers: HeaderMap,
+    ) -> Result<Asked, OriginError> {
+        Ok(self
+            .chase(Purpose::Pass, false, method, self.start(url)?, headers)
+            .await?
+            .0)
     }
 
     fn start(&self, url: &Uri) -> Result<Start, OriginError> {
-        let target = self.target(url).map_err(|error| OriginError::Unreachable(error.into()))?;
-        Ok(Start { target, by_registry: true })
+        let target = self
+            .target(url)
+            .map_err(|error| OriginError::Unreachable(error.into()))?;
+        Ok(Start {
+            target,
+            by_registry: true,
+        })
     }
 
     /// Returns the answer, and whose it is. `has_digest`: it will be seen whether the bytes are right, by whichever way they come.
@@ -105,21 +166,37 @@ impl Upstream {
         purpose: Purpose,
         has_digest: bool,
         method: &Method,
-        Start { mut target, mut by_registry }: Start,
+        Start {
+            mut target,
+            mut by_registry,
+        }: Start,
         mut headers: HeaderMap,
     ) -> Result<(Asked, Target), OriginError> {
         // Who runs a registry with a private CA has its storage behind the same.
-        let ca = target.ca.or_else(|| self.egress.private_ca(&target.host, target.port));
+        let ca = target
+            .ca
+            .or_else(|| self.egress.private_ca(&target.host, target.port));
         for _ in 0..=REDIRECTS_MAX {
             let response = self.ask(purpose, &target, method, &headers).await?;
             if !is_redirect(response.status()) {
-                return Ok((Asked { response, by_registry }, target));
+                return Ok((
+                    Asked {
+                        response,
+                        by_registry,
+                    },
+                    target,
+                ));
             }
-            let location = response.headers().get(LOCATION).and_then(|location| location.to_str().ok());
+            let location = response
+                .headers()
+                .get(LOCATION)
+                .and_then(|location| location.to_str().ok());
             let location = location.ok_or(OriginError::Broken("it redirected to nowhere"))?;
             let next = target::resolve(&target.uri, location)
                 .and_then(|url| self.target(&url))
-                .map_err(|_| OriginError::Broken("it redirected to what is no http or https URL"))?;
+                .map_err(|_| {
+                    OriginError::Broken("it redirected to what is no http or https URL")
+                })?;
             if !has_digest && target.https && !next.https && !next.insecure {
                 return Err(OriginError::Unprotected);
             }
@@ -127,7 +204,10 @@ impl Upstream {
                 headers = headers::for_stranger(&headers);
                 by_registry = false;
             }
-            target = Target { ca: ca.filter(|_| !by_registry), ..next };
+            target = Target {
+                ca: ca.filter(|_| !by_registry),
+                ..next
+            };
         }
         Err(OriginError::Broken("it redirected too often"))
     }
@@ -143,7 +223,11 @@ struct Start {
 /// Whether an answer is a success, and of the version that is wanted.
 fn is_of_version(origin: &BlobOrigin, asked: &Asked) -> bool {
     let headers = asked.response.headers();
-    asked.response.status().is_success() && origin.version.as_ref().is_none_or(|version| version.is_of(headers))
+    asked.response.status().is_success()
+        && origin
+            .version
+            .as_ref()
+            .is_none_or(|version| version.is_of(headers))
 }
 
 fn with_range(headers: &HeaderMap, range: Option<&Range<u64>>) -> HeaderMap {

@@ -59,14 +59,23 @@ impl Target {
             return Err(TargetError::NoHost);
         }
         let asked = explicit.unwrap_or(if https { 443 } else { 80 });
-        let pattern = insecure.iter().find(|pattern| pattern.matches(&host, asked));
+        let pattern = insecure
+            .iter()
+            .find(|pattern| pattern.matches(&host, asked));
         let mut port = asked;
         if let (true, Some(pattern)) = (https, pattern) {
             https = false;
             port = explicit.or(pattern.host.port).unwrap_or(80);
         }
         let uri = Self::compose(url, https, &host, port).ok_or(TargetError::Malformed)?;
-        Ok(Self { uri, host, port, https, insecure: pattern.is_some(), ca: None })
+        Ok(Self {
+            uri,
+            host,
+            port,
+            https,
+            insecure: pattern.is_some(),
+            ca: None,
+        })
     }
 
     fn compose(url: &Uri, https: bool, host: &str, port: u16) -> Option<Uri> {
@@ -108,7 +117,10 @@ pub fn resolve(base: &Uri, location: &str) -> Result<Uri, TargetError> {
     } else if has_scheme(location) {
         location.to_owned()
     } else {
-        let folder = base.path().rsplit_once('/').map_or("", |(folder, _)| folder);
+        let folder = base
+            .path()
+            .rsplit_once('/')
+            .map_or("", |(folder, _)| folder);
         format!("{scheme}://{authority}{folder}/{location}")
     };
     text.parse().map_err(|_| TargetError::Malformed)
@@ -117,7 +129,9 @@ pub fn resolve(base: &Uri, location: &str) -> Result<Uri, TargetError> {
 fn has_scheme(location: &str) -> bool {
     location.split_once(':').is_some_and(|(scheme, _)| {
         scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+            && scheme
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
     })
 }
 
@@ -129,17 +143,55 @@ mod tests {
     #[test]
     fn a_policy_decides_scheme_and_port() {
         let insecure: Vec<HostPattern> =
-            ["10.0.0.1:5000", "lan.example.org", "odd.example.org:443"].map(|host| host.parse().unwrap()).into();
+            ["10.0.0.1:5000", "lan.example.org", "odd.example.org:443"]
+                .map(|host| host.parse().unwrap())
+                .into();
         for (url, uri, origin) in [
-            ("https://a.example.org/v2/", "https://a.example.org/v2/", "https://a.example.org:443"),
-            ("https://A.example.org:443/v2/", "https://a.example.org/v2/", "https://a.example.org:443"),
-            ("http://a.example.org/v2/?x=1", "http://a.example.org/v2/?x=1", "http://a.example.org:80"),
-            ("https://10.0.0.1:5000/v2/", "http://10.0.0.1:5000/v2/", "http://10.0.0.1:5000"),
-            ("https://10.0.0.1:5001/v2/", "https://10.0.0.1:5001/v2/", "https://10.0.0.1:5001"),
-            ("https://lan.example.org/v2/", "http://lan.example.org/v2/", "http://lan.example.org:80"),
-            ("https://lan.example.org:5000/", "http://lan.example.org:5000/", "http://lan.example.org:5000"),
-            ("https://odd.example.org/", "http://odd.example.org:443/", "http://odd.example.org:443"),
-            ("https://[2001:DB8::1]:5000/", "https://[2001:db8::1]:5000/", "https://[2001:db8::1]:5000"),
+            (
+                "https://a.example.org/v2/",
+                "https://a.example.org/v2/",
+                "https://a.example.org:443",
+            ),
+            (
+                "https://A.example.org:443/v2/",
+                "https://a.example.org/v2/",
+                "https://a.example.org:443",
+            ),
+            (
+                "http://a.example.org/v2/?x=1",
+                "http://a.example.org/v2/?x=1",
+                "http://a.example.org:80",
+            ),
+            (
+                "https://10.0.0.1:5000/v2/",
+                "http://10.0.0.1:5000/v2/",
+                "http://10.0.0.1:5000",
+            ),
+            (
+                "https://10.0.0.1:5001/v2/",
+                "https://10.0.0.1:5001/v2/",
+                "https://10.0.0.1:5001",
+            ),
+            (
+                "https://lan.example.org/v2/",
+                "http://lan.example.org/v2/",
+                "http://lan.example.org:80",
+            ),
+            (
+                "https://lan.example.org:5000/",
+                "http://lan.example.org:5000/",
+                "http://lan.example.org:5000",
+            ),
+            (
+                "https://odd.example.org/",
+                "http://odd.example.org:443/",
+                "http://odd.example.org:443",
+            ),
+            (
+                "https://[2001:DB8::1]:5000/",
+                "https://[2001:db8::1]:5000/",
+                "https://[2001:db8::1]:5000",
+            ),
         ] {
             let target = Target::new(&url.parse().unwrap(), &insecure).unwrap();
             assert_eq!(target.uri.to_string(), uri);
@@ -150,7 +202,11 @@ mod tests {
             ("ftp://a/", TargetError::Scheme),
             ("https://user:secret@a/", TargetError::UserInfo),
         ] {
-            assert_eq!(Target::new(&url.parse().unwrap(), &insecure).err(), Some(error), "{url}");
+            assert_eq!(
+                Target::new(&url.parse().unwrap(), &insecure).err(),
+                Some(error),
+                "{url}"
+            );
         }
     }
 
@@ -165,12 +221,24 @@ mod tests {
             ("?q=2", "https://a:5000/v2/x/blobs/y?q=2"),
             ("z?u=http://b", "https://a:5000/v2/x/blobs/z?u=http://b"),
         ] {
-            assert_eq!(resolve(&base, location).unwrap().to_string(), url, "{location}");
+            assert_eq!(
+                resolve(&base, location).unwrap().to_string(),
+                url,
+                "{location}"
+            );
         }
-        for location in ["http://", "file:///etc/passwd", "https://a b/", "javascript:alert(1)"] {
+        for location in [
+            "http://",
+            "file:///etc/passwd",
+            "https://a b/",
+            "javascript:alert(1)",
+        ] {
             let target = resolve(&base, location).and_then(|url| Target::new(&url, &[]));
             assert!(target.is_err(), "{location}");
         }
-        assert_eq!(resolve(&base, &"x".repeat(URL_BYTES_MAX + 1)), Err(TargetError::Malformed));
+        assert_eq!(
+            resolve(&base, &"x".repeat(URL_BYTES_MAX + 1)),
+            Err(TargetError::Malformed)
+        );
     }
 }

@@ -11,8 +11,12 @@ pub fn server(challenge: &str) -> Option<Uri> {
     let said = parameters(challenge)?;
     let realm = said.get("realm")?;
     let between = if realm.contains('?') { '&' } else { '?' };
-    let pairs = ["service", "scope"].into_iter().filter_map(|name| Some((name, said.get(name)?)));
-    let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+    let pairs = ["service", "scope"]
+        .into_iter()
+        .filter_map(|name| Some((name, said.get(name)?)));
+    let query = form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(pairs)
+        .finish();
     format!("{realm}{between}{query}").parse().ok()
 }
 
@@ -41,7 +45,10 @@ fn parameters(challenge: &str) -> Option<BTreeMap<String, String>> {
             Some(quoted) => quoted.split_once('"')?,
             None => value.split_once(',').unwrap_or((value, "")),
         };
-        found.insert(name.trim_matches([',', ' ']).to_lowercase(), value.to_owned());
+        found.insert(
+            name.trim_matches([',', ' ']).to_lowercase(),
+            value.to_owned(),
+        );
         rest = after;
     }
     Some(found)
@@ -54,9 +61,11 @@ mod tests {
 
     #[test]
     fn a_token_is_read_under_either_name_or_both() {
-        for answer in
-            [r#"{"token": "t"}"#, r#"{"token": "", "access_token": "t"}"#, r#"{"token": "t", "access_token": "t"}"#]
-        {
+        for answer in [
+            r#"{"token": "t"}"#,
+            r#"{"token": "", "access_token": "t"}"#,
+            r#"{"token": "t", "access_token": "t"}"#,
+        ] {
             assert_eq!(bearer(answer.as_bytes()).unwrap(), "Bearer t", "{answer}");
         }
         assert_eq!(bearer(b"{}"), None);
@@ -73,13 +82,21 @@ mod tests {
                     ("service", "registry.example"),
                 ]),
             ),
-            (r#"bearer Realm="https://a/t", service="s""#, Some(vec![("realm", "https://a/t"), ("service", "s")])),
+            (
+                r#"bearer Realm="https://a/t", service="s""#,
+                Some(vec![("realm", "https://a/t"), ("service", "s")]),
+            ),
             ("Bearer error=invalid", Some(vec![("error", "invalid")])),
             (r#"Basic realm="x""#, None),
             (r#"Bearer realm="x"#, None),
             ("", None),
         ] {
-            let expected = expected.map(|pairs| pairs.into_iter().map(|(a, b)| (a.to_owned(), b.to_owned())).collect());
+            let expected = expected.map(|pairs| {
+                pairs
+                    .into_iter()
+                    .map(|(a, b)| (a.to_owned(), b.to_owned()))
+                    .collect()
+            });
             assert_eq!(parameters(challenge), expected, "{challenge}");
         }
     }

@@ -20,9 +20,13 @@ pub enum FileVersion {
 impl FileVersion {
     /// The version that an answer is of; none if the source says nothing that tells versions apart to the byte.
     pub fn of(answer: &HeaderMap) -> Option<Self> {
-        let tag = answer.get(ETAG).filter(|tag| tag.as_bytes().starts_with(b"\""));
+        let tag = answer
+            .get(ETAG)
+            .filter(|tag| tag.as_bytes().starts_with(b"\""));
         let modified = || answer.get(LAST_MODIFIED).filter(|_| is_settled(answer));
-        tag.cloned().map(Self::Tag).or_else(|| modified().cloned().map(Self::Modified))
+        tag.cloned()
+            .map(Self::Tag)
+            .or_else(|| modified().cloned().map(Self::Modified))
     }
 
     /// Whether an answer is of this version too.
@@ -44,7 +48,9 @@ impl FileVersion {
 
 fn is_settled(answer: &HeaderMap) -> bool {
     let time = |name| httpdate::parse_http_date(answer.get(name)?.to_str().ok()?).ok();
-    let ago = time(DATE).zip(time(LAST_MODIFIED)).and_then(|(now, then)| now.duration_since(then).ok());
+    let ago = time(DATE)
+        .zip(time(LAST_MODIFIED))
+        .and_then(|(now, then)| now.duration_since(then).ok());
     ago.is_some_and(|ago| ago.as_secs() >= SETTLED_SECONDS)
 }
 
@@ -57,15 +63,28 @@ mod tests {
     const LATER: &str = "Mon, 21 Dec 2026 12:00:01 GMT";
 
     fn answer(headers: &[(&'static str, &str)]) -> HeaderMap {
-        headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+        headers
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+            .collect()
     }
 
     #[test]
     fn only_what_tells_versions_apart_to_the_byte_counts() {
         let strong = answer(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
-        assert_eq!(FileVersion::of(&strong), Some(FileVersion::Tag("\"a\"".parse().unwrap())));
-        let dated = answer(&[("etag", "W/\"a\""), ("last-modified", NOON), ("date", LATER)]);
-        assert_eq!(FileVersion::of(&dated), Some(FileVersion::Modified(NOON.parse().unwrap())));
+        assert_eq!(
+            FileVersion::of(&strong),
+            Some(FileVersion::Tag("\"a\"".parse().unwrap()))
+        );
+        let dated = answer(&[
+            ("etag", "W/\"a\""),
+            ("last-modified", NOON),
+            ("date", LATER),
+        ]);
+        assert_eq!(
+            FileVersion::of(&dated),
+            Some(FileVersion::Modified(NOON.parse().unwrap()))
+        );
         for vague in [
             &[("etag", "W/\"a\"")][..],
             &[("last-modified", NOON), ("date", NOON)],
@@ -77,6 +96,8 @@ mod tests {
             assert_eq!(FileVersion::of(&answer(vague)), None, "{vague:?}");
         }
         let version = FileVersion::of(&strong).unwrap();
-        assert!(version.is_of(&strong) && !version.is_of(&dated) && !version.is_of(&HeaderMap::new()));
+        assert!(
+            version.is_of(&strong) && !version.is_of(&dated) && !version.is_of(&HeaderMap::new())
+        );
     }
 }

@@ -33,7 +33,11 @@ const NODES_MIN_OF_TWO: usize = 4;
 /// How fast rollouts are, against the bound that links set and against others on the same links. Runs as root, and prints one
 /// JSON line per run
 #[derive(Debug, Parser)]
-#[command(name = "bench", args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(
+    name = "bench",
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true
+)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     pub(crate) rollout: Option<Settings>,
@@ -139,7 +143,10 @@ pub(crate) enum Mode {
 impl Settings {
     /// An error for what does not go together.
     pub(crate) fn check(&self) -> Result<()> {
-        let others = self.against.as_ref().is_some_and(|others| !others.is_empty());
+        let others = self
+            .against
+            .as_ref()
+            .is_some_and(|others| !others.is_empty());
         match self.mode {
             Mode::Single if self.nodes != 1 => bail!("--nodes {} is not single", self.nodes),
             Mode::Warm if self.nodes < 2 => {
@@ -173,13 +180,20 @@ impl Settings {
     }
 
     pub(crate) fn runs(&self) -> usize {
-        self.runs.unwrap_or(if self.mode == Mode::Slow { self.nodes.div_ceil(2) } else { 5 })
+        self.runs.unwrap_or(if self.mode == Mode::Slow {
+            self.nodes.div_ceil(2)
+        } else {
+            5
+        })
     }
 }
 
 /// What a value is called on the command line.
 pub(crate) fn name(value: &impl ValueEnum) -> String {
-    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    value
+        .to_possible_value()
+        .map(|value| value.get_name().to_owned())
+        .unwrap_or_default()
 }
 
 /// `8x16M`, `40K,3M`, `2x1M,100`.
@@ -193,22 +207,36 @@ fn layers(text: &str) -> Result<LayersBytes, String> {
             Some(b'G') => (&size[..size.len() - 1], 30),
             _ => (size, 0),
         };
-        let bytes = digits.parse::<usize>().ok().and_then(|number| number.checked_mul(1 << shift));
+        let bytes = digits
+            .parse::<usize>()
+            .ok()
+            .and_then(|number| number.checked_mul(1 << shift));
         let bytes = bytes.filter(|bytes| (1..=LAYER_BYTES_MAX).contains(bytes));
-        let count = count.parse::<usize>().ok().filter(|count| (1..=LAYERS_MAX).contains(count));
+        let count = count
+            .parse::<usize>()
+            .ok()
+            .filter(|count| (1..=LAYERS_MAX).contains(count));
         let (Some(bytes), Some(count)) = (bytes, count) else {
-            return Err(format!("layers are wanted as in 8x16M or 40K,3M, not {part:?}"));
+            return Err(format!(
+                "layers are wanted as in 8x16M or 40K,3M, not {part:?}"
+            ));
         };
         all.extend(std::iter::repeat_n(bytes, count));
     }
     if all.len() > LAYERS_MAX {
-        return Err(format!("{} layers, at most {LAYERS_MAX} are possible", all.len()));
+        return Err(format!(
+            "{} layers, at most {LAYERS_MAX} are possible",
+            all.len()
+        ));
     }
     Ok(all)
 }
 
 fn contestants(text: &str) -> Result<Contestants, String> {
-    text.split(',').filter(|_| text != "none").map(|name| Contestant::from_str(name, false)).collect()
+    text.split(',')
+        .filter(|_| text != "none")
+        .map(|name| Contestant::from_str(name, false))
+        .collect()
 }
 
 #[cfg(test)]
@@ -218,8 +246,12 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Settings, String> {
-        let arguments = Arguments::try_parse_from(["bench"].into_iter().chain(line.split_whitespace()));
-        let settings = arguments.map_err(|error| error.to_string())?.rollout.unwrap();
+        let arguments =
+            Arguments::try_parse_from(["bench"].into_iter().chain(line.split_whitespace()));
+        let settings = arguments
+            .map_err(|error| error.to_string())?
+            .rollout
+            .unwrap();
         settings.check().map_err(|error| error.to_string())?;
         Ok(settings)
     }
@@ -227,14 +259,27 @@ mod tests {
     #[test]
     fn every_mode_has_what_the_goals_are_about() {
         let cold = parse("cold").unwrap();
-        assert_eq!((cold.nodes, cold.rate, cold.registry_rate, cold.runs()), (16, 100, 100, 5));
+        assert_eq!(
+            (cold.nodes, cold.rate, cold.registry_rate, cold.runs()),
+            (16, 100, 100, 5)
+        );
         assert_eq!(cold.congestion, "cubic");
-        assert_eq!((cold.against.is_none(), cold.others()), (true, vec![Contestant::Aria2, Contestant::Rqbit]));
+        assert_eq!(
+            (cold.against.is_none(), cold.others()),
+            (true, vec![Contestant::Aria2, Contestant::Rqbit])
+        );
         assert_eq!(cold.image, [16 << 20; 8]);
-        assert_eq!(parse("small").unwrap().image, [40 << 10, 160 << 10, 512 << 10, 1 << 20, 2 << 20, 3 << 20]);
+        assert_eq!(
+            parse("small").unwrap().image,
+            [40 << 10, 160 << 10, 512 << 10, 1 << 20, 2 << 20, 3 << 20]
+        );
         assert_eq!(parse("small").unwrap().others(), [Contestant::Direct]);
         assert_eq!(parse("single").unwrap().nodes, 1);
-        assert_eq!(parse("slow").unwrap().runs(), 8, "each of 16 nodes is slow once");
+        assert_eq!(
+            parse("slow").unwrap().runs(),
+            8,
+            "each of 16 nodes is slow once"
+        );
         assert_eq!(parse("partial").unwrap().image.len(), 10);
         for mode in Mode::value_variants() {
             assert_eq!(parse(&name(mode)).unwrap().mode, *mode);
@@ -246,19 +291,56 @@ mod tests {
         let line = "cold --nodes 50 --rate 20 --registry-rate 90 --image 1x32M --runs 2 --against direct,rqbit --seed 7 \
                     --spread 1000 --repeats 0 --congestion bbr --json --darter /d --tools /t";
         let settings = parse(line).unwrap();
-        assert_eq!((settings.nodes, settings.rate, settings.registry_rate, settings.runs()), (50, 20, 90, 2));
-        assert_eq!((settings.image, settings.seed, settings.repeats), (vec![32 << 20], 7, 0));
-        assert_eq!(settings.against, Some(vec![Contestant::Direct, Contestant::Rqbit]));
-        assert_eq!((settings.spread, settings.json, settings.congestion.as_str()), (1000, true, "bbr"));
-        assert_eq!((settings.darter, settings.tools), (PathBuf::from("/d"), PathBuf::from("/t")));
-        assert_eq!(parse("cold --against none").unwrap().against, Some(Vec::new()));
+        assert_eq!(
+            (
+                settings.nodes,
+                settings.rate,
+                settings.registry_rate,
+                settings.runs()
+            ),
+            (50, 20, 90, 2)
+        );
+        assert_eq!(
+            (settings.image, settings.seed, settings.repeats),
+            (vec![32 << 20], 7, 0)
+        );
+        assert_eq!(
+            settings.against,
+            Some(vec![Contestant::Direct, Contestant::Rqbit])
+        );
+        assert_eq!(
+            (settings.spread, settings.json, settings.congestion.as_str()),
+            (1000, true, "bbr")
+        );
+        assert_eq!(
+            (settings.darter, settings.tools),
+            (PathBuf::from("/d"), PathBuf::from("/t"))
+        );
+        assert_eq!(
+            parse("cold --against none").unwrap().against,
+            Some(Vec::new())
+        );
         assert_eq!(parse("rolling --wave 2").unwrap().wave, Some(2));
     }
 
     #[test]
     fn sizes_are_read() {
-        assert_eq!(layers("2x1M,40K,7").unwrap(), [1 << 20, 1 << 20, 40 << 10, 7]);
-        for odd in ["", "x", "0x1M", "1x0M", "128x1", "1T", "1x", "5G", "99999999999999999999G", "-1M"] {
+        assert_eq!(
+            layers("2x1M,40K,7").unwrap(),
+            [1 << 20, 1 << 20, 40 << 10, 7]
+        );
+        for odd in [
+            "",
+            "x",
+            "0x1M",
+            "1x0M",
+            "128x1",
+            "1T",
+            "1x",
+            "5G",
+            "99999999999999999999G",
+            "-1M",
+        ] {
             assert!(layers(odd).is_err(), "{odd}");
         }
     }
@@ -290,13 +372,24 @@ mod tests {
 
     #[test]
     fn what_is_apart_from_rollouts_has_its_own_arguments() {
-        let command =
-            |line: &str| Arguments::try_parse_from(line.split(' ')).map(|arguments| arguments.command.unwrap());
-        let Command::Fast { runs: 3, stages } = command("bench fast").unwrap() else { panic!() };
+        let command = |line: &str| {
+            Arguments::try_parse_from(line.split(' ')).map(|arguments| arguments.command.unwrap())
+        };
+        let Command::Fast { runs: 3, stages } = command("bench fast").unwrap() else {
+            panic!()
+        };
         assert_eq!(stages, []);
-        let Command::Fast { runs: 2, stages } = command("bench fast 2 peer cold").unwrap() else { panic!() };
+        let Command::Fast { runs: 2, stages } = command("bench fast 2 peer cold").unwrap() else {
+            panic!()
+        };
         assert_eq!(stages, [Stage::Peer, Stage::Cold]);
-        for odd in ["bench fast 0", "bench fast 1 warm", "bench fast cold", "bench links 0", "bench links 100 65"] {
+        for odd in [
+            "bench fast 0",
+            "bench fast 1 warm",
+            "bench fast cold",
+            "bench links 0",
+            "bench links 100 65",
+        ] {
             assert!(command(odd).is_err(), "{odd}");
         }
     }

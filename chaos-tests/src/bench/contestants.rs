@@ -64,15 +64,25 @@ pub(crate) struct Team {
 
 impl Team {
     /// Starts what has to be there before the start. Links have no limit yet.
-    pub(crate) async fn ready(contestant: Contestant, program: &Path, world: &World, course: &Course) -> Result<Self> {
+    pub(crate) async fn ready(
+        contestant: Contestant,
+        program: &Path,
+        world: &World,
+        course: &Course,
+    ) -> Result<Self> {
         let (mut cluster, mut swarm) = (Cluster { agents: Vec::new() }, None);
         match contestant {
             Contestant::Darter => {
-                cluster = Cluster::on(world, &course.hosts, course.registry.route(), &Value::Null).await?;
+                cluster = Cluster::on(world, &course.hosts, course.registry.route(), &Value::Null)
+                    .await?;
             }
             Contestant::Direct => {}
-            Contestant::Aria2 => swarm = Some(Swarm::start(Api::Aria2, program, world, course).await?),
-            Contestant::Rqbit => swarm = Some(Swarm::start(Api::Rqbit, program, world, course).await?),
+            Contestant::Aria2 => {
+                swarm = Some(Swarm::start(Api::Aria2, program, world, course).await?)
+            }
+            Contestant::Rqbit => {
+                swarm = Some(Swarm::start(Api::Rqbit, program, world, course).await?)
+            }
         }
         Ok(Self { cluster, swarm })
     }
@@ -91,12 +101,20 @@ impl Team {
         }
         let direct = self.cluster.agents.is_empty();
         let order = Order::new(&course.registry.name, &course.image.manifest);
-        Order { direct, at, last_layer_only, ..order }.client(host)
+        Order {
+            direct,
+            at,
+            last_layer_only,
+            ..order
+        }
+        .client(host)
     }
 
     /// Processes of the nodes' daemons.
     pub(crate) fn pids(&self) -> Result<Vec<Pid>> {
         let agents = self.cluster.agents.iter().map(Agent::pid);
-        agents.chain(self.swarm.iter().flat_map(Swarm::pids).map(Ok)).collect()
+        agents
+            .chain(self.swarm.iter().flat_map(Swarm::pids).map(Ok))
+            .collect()
     }
 }

@@ -28,23 +28,44 @@ impl Course {
     pub(crate) async fn set(world: &mut World, settings: &Settings) -> Result<Self> {
         let registry = Registry::start(world, Access::Plain).await?;
         let hosts = world.hosts(settings.nodes).await?;
-        let image = Image::of_noise(&world.directory("image")?, &format!("bench {}", settings.seed), &settings.image)?;
+        let image = Image::of_noise(
+            &world.directory("image")?,
+            &format!("bench {}", settings.seed),
+            &settings.image,
+        )?;
         let name = registry.image(REPOSITORY);
-        skopeo::push(world, &registry.host, registry.route(), Credentials::None, &image, &name).await?;
-        Ok(Self { registry, hosts, image })
+        skopeo::push(
+            world,
+            &registry.host,
+            registry.route(),
+            Credentials::None,
+            &image,
+            &name,
+        )
+        .await?;
+        Ok(Self {
+            registry,
+            hosts,
+            image,
+        })
     }
 
     /// Limits all links; the uplinks of `slow` to a part of what the others have.
     pub(crate) async fn shape(&self, settings: &Settings, slow: &[usize]) -> Result<()> {
         self.registry.host.limit(settings.registry_rate).await?;
         limit_all(&self.hosts, settings.rate).await?;
-        let slow = slow.iter().map(|node| self.hosts[*node].limit_egress(slow_rate(settings)));
+        let slow = slow
+            .iter()
+            .map(|node| self.hosts[*node].limit_egress(slow_rate(settings)));
         try_join_all(slow).await.map(drop)
     }
 
     /// What the registry has sent so far, by its own log and by its host's interface, once it has come to rest.
     pub(crate) async fn count(&mut self) -> Result<(Sent, u64)> {
-        Ok((self.registry.sent().await?, self.registry.host.left_bytes().await?))
+        Ok((
+            self.registry.sent().await?,
+            self.registry.host.left_bytes().await?,
+        ))
     }
 }
 

@@ -94,10 +94,18 @@ pub(crate) async fn fast(runs: u32, stages: &[Stage]) -> Result<ExitCode> {
         bail!("{tool} is not installed");
     }
     let _hold = Hold::take();
-    let mut stages = if stages.is_empty() { Stage::value_variants() } else { stages }.to_vec();
+    let mut stages = if stages.is_empty() {
+        Stage::value_variants()
+    } else {
+        stages
+    }
+    .to_vec();
     stages.sort_unstable();
     stages.dedup();
-    world::live(&beside("darter"), CONGESTION, async |world| measure(world, runs, &stages).await).await?;
+    world::live(&beside("darter"), CONGESTION, async |world| {
+        measure(world, runs, &stages).await
+    })
+    .await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -120,46 +128,104 @@ impl<'a> Course<'a> {
     async fn new(world: &'a mut World) -> Result<Self> {
         let sizes = [&[LAYER_BYTES, LIMITED_BYTES, SMALL_BYTES][..], &LAYERS].concat();
         let image = Image::of_noise(&world.directory("image")?, "fast", &sizes)?;
-        let [_, layer, limited, small, layers @ ..] = image.blobs.as_slice() else { bail!("an image of other layers") };
-        let blobs =
-            Blobs { layer: layer.clone(), limited: limited.clone(), small: small.clone(), image: layers.to_vec() };
+        let [_, layer, limited, small, layers @ ..] = image.blobs.as_slice() else {
+            bail!("an image of other layers")
+        };
+        let blobs = Blobs {
+            layer: layer.clone(),
+            limited: limited.clone(),
+            small: small.clone(),
+            image: layers.to_vec(),
+        };
         let (host, direct) = (world.host("registry").await?, world.host(DIRECT).await?);
         let registry = Nginx::start(world, &host, &image).await?;
         let (name, limited) = (&registry.tls, &registry.limited);
-        let route = Route { name, ca: Some(&registry.ca), proxy: None };
+        let route = Route {
+            name,
+            ca: Some(&registry.ca),
+            proxy: None,
+        };
         let trust = json!({"ca_file": registry.ca});
         let extra = json!({"registries": {name: trust, limited: trust}});
         memory::touch((AGENTS as u64 + 1) * image.bytes()).await?;
         let cluster = Cluster::start(world, route, AGENTS, &extra).await?;
         let files = world.directory("files")?;
-        Ok(Self { world, registry, cluster, direct, files, blobs })
+        Ok(Self {
+            world,
+            registry,
+            cluster,
+            direct,
+            files,
+            blobs,
+        })
     }
 
     async fn stage(&self, stage: Stage, run: u32, lines: &mut Lines) -> Result<()> {
-        let Blobs { layer, image, limited, .. } = &self.blobs;
+        let Blobs {
+            layer,
+            image,
+            limited,
+            ..
+        } = &self.blobs;
         let layer = std::slice::from_ref(layer);
         let registry = self.registry.tls.clone();
-        let [first, second, others @ .., last] = self.cluster.agents.as_slice() else { bail!("too few agents") };
-        let [nobody, all] = [&self.cluster.agents[..0], &self.cluster.agents[..AGENTS - 1]];
+        let [first, second, others @ .., last] = self.cluster.agents.as_slice() else {
+            bail!("too few agents")
+        };
+        let [nobody, all] = [
+            &self.cluster.agents[..0],
+            &self.cluster.agents[..AGENTS - 1],
+        ];
         let from_first = std::slice::from_ref(first);
         let through = |agent, from| Client::Through { agent, from };
         match stage {
-            Stage::Cold => self.pulls("cold", &registry, layer, through(first, nobody), run, lines).await,
-            Stage::Image => self.pulls("image", &registry, image, through(first, nobody), run, lines).await,
+            Stage::Cold => {
+                self.pulls("cold", &registry, layer, through(first, nobody), run, lines)
+                    .await
+            }
+            Stage::Image => {
+                self.pulls(
+                    "image",
+                    &registry,
+                    image,
+                    through(first, nobody),
+                    run,
+                    lines,
+                )
+                .await
+            }
             Stage::Peer => {
                 through(first, nobody).pull(&registry, layer).await?;
-                self.pulls("peer", &registry, layer, through(second, from_first), run, lines).await
+                self.pulls(
+                    "peer",
+                    &registry,
+                    layer,
+                    through(second, from_first),
+                    run,
+                    lines,
+                )
+                .await
             }
             Stage::Peers => {
                 for agent in [first, second].into_iter().chain(others) {
                     through(agent, nobody).pull(&registry, layer).await?;
                 }
-                self.pulls("peers", &registry, layer, through(last, all), run, lines).await
+                self.pulls("peers", &registry, layer, through(last, all), run, lines)
+                    .await
             }
             Stage::Cached => self.cached(&registry, run, lines).await,
             Stage::Limited => {
-                let (registry, blobs) = (self.registry.limited.clone(), std::slice::from_ref(limited));
-                self.pulls("limited", &registry, blobs, through(first, nobody), run, lines).await
+                let (registry, blobs) =
+                    (self.registry.limited.clone(), std::slice::from_ref(limited));
+                self.pulls(
+                    "limited",
+                    &registry,
+                    blobs,
+                    through(first, nobody),
+                    run,
+                    lines,
+                )
+                .await
             }
         }
     }
@@ -175,7 +241,11 @@ impl<'a> Course<'a> {
         lines: &mut Lines,
     ) -> Result<()> {
         pull::clear(&self.files)?;
-        let direct = Client::Direct { host: &self.direct, ca: &self.registry.ca, files: &self.files };
+        let direct = Client::Direct {
+            host: &self.direct,
+            ca: &self.registry.ca,
+            files: &self.files,
+        };
         for (name, client) in [(DIRECT, direct), (DARTER, client)] {
             let tree = Tree::now()?;
             let figures = client.pull(registry, blobs).await?;
@@ -209,10 +279,20 @@ impl<'a> Course<'a> {
 
 impl Lines {
     /// Prints a line and keeps it.
-    fn add(&mut self, what: &str, contestant: &str, run: u32, tree: Tree, figures: Value) -> Result<()> {
+    fn add(
+        &mut self,
+        what: &str,
+        contestant: &str,
+        run: u32,
+        tree: Tree,
+        figures: Value,
+    ) -> Result<()> {
         let mut line = json!({"mode": "fast", "what": what, "contestant": contestant, "run": run});
         extend(&mut line, figures);
-        extend(&mut line, json!({"machine_share": rounded(tree.machine_busy_since()?)}));
+        extend(
+            &mut line,
+            json!({"machine_share": rounded(tree.machine_busy_since()?)}),
+        );
         println!("{line}");
         self.0.push(line);
         Ok(())
@@ -226,12 +306,21 @@ impl Lines {
         stages.dedup();
         for what in stages {
             let [own, others]: [Vec<&Value>; 2] = [true, false].map(|own| {
-                self.0.iter().filter(|line| line["what"] == *what && (line["contestant"] == DARTER) == own).collect()
+                self.0
+                    .iter()
+                    .filter(|line| line["what"] == *what && (line["contestant"] == DARTER) == own)
+                    .collect()
             });
             let (own, others) = (medians(&own), medians(&others));
-            let over = own.iter().filter_map(|(key, value)| Some((key, value.as_f64()? / others.get(key)?.as_f64()?)));
-            let over: Map<String, Value> = over.map(|(key, ratio)| (key.clone(), json!(rounded(ratio)))).collect();
-            summary.push(json!({"what": what, "median": {"darter": own, "other": others}, "ratio": over}));
+            let over = own.iter().filter_map(|(key, value)| {
+                Some((key, value.as_f64()? / others.get(key)?.as_f64()?))
+            });
+            let over: Map<String, Value> = over
+                .map(|(key, ratio)| (key.clone(), json!(rounded(ratio))))
+                .collect();
+            summary.push(
+                json!({"what": what, "median": {"darter": own, "other": others}, "ratio": over}),
+            );
         }
         summary
     }
@@ -244,9 +333,17 @@ mod tests {
     #[test]
     fn ratios_are_of_medians() {
         let line = |name, run, s| json!({"what": "cold", "contestant": name, "run": run, "s": s});
-        let lines = [(DARTER, 1, 9.0), (DIRECT, 1, 2.0), (DARTER, 2, 3.0), (DIRECT, 2, 2.0), (DARTER, 3, 4.0)];
+        let lines = [
+            (DARTER, 1, 9.0),
+            (DIRECT, 1, 2.0),
+            (DARTER, 2, 3.0),
+            (DIRECT, 2, 2.0),
+            (DARTER, 3, 4.0),
+        ];
         let lines = Lines(lines.map(|(name, run, s)| line(name, run, s)).to_vec());
-        let [summary] = &lines.summary()[..] else { panic!() };
+        let [summary] = &lines.summary()[..] else {
+            panic!()
+        };
         assert_eq!(summary["ratio"], json!({"s": 2.0}));
         assert_eq!(summary["median"]["darter"], json!({"s": 4.0}));
     }

@@ -28,12 +28,16 @@ impl Links {
     /// "Peer-Assisted File Distribution: The Minimum Distribution Time", HotWeb 2006).
     pub(crate) fn fluid_bound(&self, bytes: u64) -> f64 {
         let all = self.source + self.ups.iter().sum::<f64>();
-        seconds(bytes, self.source.min(self.down).min(all / self.ups.len() as f64))
+        seconds(
+            bytes,
+            self.source.min(self.down).min(all / self.ups.len() as f64),
+        )
     }
 
     /// [`Links::fluid_bound`] counted from the first start, where the last node begins so many seconds after it.
     pub(crate) fn bound(&self, bytes: u64, last_start: f64) -> f64 {
-        self.fluid_bound(bytes).max(last_start + seconds(bytes, self.down))
+        self.fluid_bound(bytes)
+            .max(last_start + seconds(bytes, self.down))
     }
 }
 
@@ -77,10 +81,27 @@ pub(crate) struct Measured {
 impl Measured {
     /// As the fields of a run's line.
     pub(crate) fn json(&self) -> Value {
-        let base = |times: &Times| if self.from_own_start { times.began } else { 0.0 };
-        let took: Vec<f64> = self.times.iter().map(|times| times.ended - base(times)).collect();
-        let (last, middle) = (took.iter().copied().fold(0.0, f64::max), median(&took).unwrap_or_default());
-        let first_bytes: Vec<f64> = self.times.iter().filter_map(|times| times.first_byte).collect();
+        let base = |times: &Times| {
+            if self.from_own_start {
+                times.began
+            } else {
+                0.0
+            }
+        };
+        let took: Vec<f64> = self
+            .times
+            .iter()
+            .map(|times| times.ended - base(times))
+            .collect();
+        let (last, middle) = (
+            took.iter().copied().fold(0.0, f64::max),
+            median(&took).unwrap_or_default(),
+        );
+        let first_bytes: Vec<f64> = self
+            .times
+            .iter()
+            .filter_map(|times| times.first_byte)
+            .collect();
         let per_wanted = |bytes: u64| rounded(bytes as f64 / self.wanted_bytes.max(1) as f64);
         let peer_bytes = self.peer_bytes.filter(|bytes| *bytes > 0);
         json!({
@@ -119,12 +140,18 @@ impl Measured {
 /// Who kept the cores so busy that the figures are the machine's: what the benchmark ran, or others, at least in part. Judges
 /// shares of the cores' time: of the benchmark's processes, and of all.
 fn busy(own_share: f64, machine_share: f64) -> Option<&'static str> {
-    if own_share > BUSY_SHARE_MAX { Some("own") } else { (machine_share > BUSY_SHARE_MAX).then_some("others") }
+    if own_share > BUSY_SHARE_MAX {
+        Some("own")
+    } else {
+        (machine_share > BUSY_SHARE_MAX).then_some("others")
+    }
 }
 
 /// The median of each figure that lines of runs have.
 pub(crate) fn medians(lines: &[&Value]) -> Map<String, Value> {
-    let Some(keys) = lines.first().and_then(|line| line.as_object()) else { return Map::new() };
+    let Some(keys) = lines.first().and_then(|line| line.as_object()) else {
+        return Map::new();
+    };
     let figures = keys.keys().filter(|key| *key != "run").filter_map(|key| {
         let values: Vec<f64> = lines.iter().filter_map(|line| line[key].as_f64()).collect();
         Some((key.clone(), json!(rounded(median(&values)?))))
@@ -137,7 +164,11 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let upper = *sorted.get(sorted.len() / 2)?;
-    let lower = if sorted.len().is_multiple_of(2) { sorted[sorted.len() / 2 - 1] } else { upper };
+    let lower = if sorted.len().is_multiple_of(2) {
+        sorted[sorted.len() / 2 - 1]
+    } else {
+        upper
+    };
     Some(f64::midpoint(lower, upper))
 }
 
@@ -165,14 +196,34 @@ mod tests {
 
     #[test]
     fn the_slowest_of_three_bounds_counts() {
-        let links = |source, down, ups: &[f64]| Links { source, down, ups: ups.to_vec() };
+        let links = |source, down, ups: &[f64]| Links {
+            source,
+            down,
+            ups: ups.to_vec(),
+        };
         // 8 Mb at 8 Mb/s.
         let second = seconds(MB, 8.0);
         for (links, bound, why) in [
-            (links(8.0, 80.0, &[80.0; 4]), second, "the source sends it once"),
-            (links(80.0, 8.0, &[80.0; 4]), second, "each node receives it"),
-            (links(8.0, 80.0, &[2.0; 4]), 4.0 * 8.0 / 16.0 * second, "four copies over 8 + 4 x 2 Mb/s"),
-            (links(8.0, 8.0, &[8.0]), second, "one node alone: its uplink is of no use to it"),
+            (
+                links(8.0, 80.0, &[80.0; 4]),
+                second,
+                "the source sends it once",
+            ),
+            (
+                links(80.0, 8.0, &[80.0; 4]),
+                second,
+                "each node receives it",
+            ),
+            (
+                links(8.0, 80.0, &[2.0; 4]),
+                4.0 * 8.0 / 16.0 * second,
+                "four copies over 8 + 4 x 2 Mb/s",
+            ),
+            (
+                links(8.0, 8.0, &[8.0]),
+                second,
+                "one node alone: its uplink is of no use to it",
+            ),
             (
                 links(100.0, 100.0, &[&[100.0; 14][..], &[25.0; 2]].concat()),
                 16.0 * 8.0 / 1550.0 * second,
@@ -185,10 +236,17 @@ mod tests {
 
     #[test]
     fn a_late_start_moves_the_bound_only_where_it_is_the_slowest() {
-        let links = Links { source: 8.0, down: 80.0, ups: vec![80.0; 4] };
+        let links = Links {
+            source: 8.0,
+            down: 80.0,
+            ups: vec![80.0; 4],
+        };
         let fluid = links.fluid_bound(MB);
         assert!(near(links.bound(MB, 0.0), fluid));
-        assert!(near(links.bound(MB, 0.5), fluid), "0.5 s and a tenth of a second for the last node");
+        assert!(
+            near(links.bound(MB, 0.5), fluid),
+            "0.5 s and a tenth of a second for the last node"
+        );
         assert!(near(links.bound(MB, 3.0), 3.0 + seconds(MB, 80.0)));
     }
 
@@ -208,13 +266,24 @@ mod tests {
 
     #[test]
     fn a_line_has_ratios_beside_the_figures() {
-        let times = |began, ended, first_byte| Times { began, ended, first_byte: Some(first_byte) };
+        let times = |began, ended, first_byte| Times {
+            began,
+            ended,
+            first_byte: Some(first_byte),
+        };
         let mut measured = Measured {
-            times: vec![times(0.0, 4.0, 0.1), times(1.0, 6.0, 0.3), times(3.0, 5.0, 0.2)],
+            times: vec![
+                times(0.0, 4.0, 0.1),
+                times(1.0, 6.0, 0.3),
+                times(3.0, 5.0, 0.2),
+            ],
             from_own_start: false,
             bound: Some(4.0),
             wanted_bytes: 100,
-            sent: Sent { blob_bytes: 102, requests: [("pings", 3)].into() },
+            sent: Sent {
+                blob_bytes: 102,
+                requests: [("pings", 3)].into(),
+            },
             interface_bytes: 110,
             cpu: 1.0,
             cpu_kernel: 0.25,
@@ -240,7 +309,10 @@ mod tests {
         ] {
             assert_eq!(line[key], json!(value), "{key}");
         }
-        assert_eq!((&line["busy"], &line["requests"]), (&Value::Null, &json!({"pings": 3})));
+        assert_eq!(
+            (&line["busy"], &line["requests"]),
+            (&Value::Null, &json!({"pings": 3}))
+        );
 
         measured.from_own_start = true;
         let line = measured.json();
@@ -252,10 +324,12 @@ mod tests {
 
     #[test]
     fn medians_are_taken_figure_by_figure() {
-        let run =
-            |last, first_byte: Option<f64>| json!({"run": 1, "last_s": last, "first_byte_s": first_byte, "a": "b"});
+        let run = |last, first_byte: Option<f64>| json!({"run": 1, "last_s": last, "first_byte_s": first_byte, "a": "b"});
         let runs = [run(3.0, None), run(1.0, Some(5.0)), run(2.0, Some(7.0))];
-        assert_eq!(json!(medians(&runs.each_ref())), json!({"last_s": 2.0, "first_byte_s": 6.0}));
+        assert_eq!(
+            json!(medians(&runs.each_ref())),
+            json!({"last_s": 2.0, "first_byte_s": 6.0})
+        );
         assert_eq!(medians(&[]), Map::new());
     }
 }

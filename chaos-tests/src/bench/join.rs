@@ -41,9 +41,15 @@ impl Api {
             }
             Self::Rqbit => {
                 // Files that are there are looked at and completed: for the seeder that is all of them.
-                let answer = Body::post(RQBIT_API, "/torrents?overwrite=true", torrent).await?.whole().await?;
+                let answer = Body::post(RQBIT_API, "/torrents?overwrite=true", torrent)
+                    .await?
+                    .whole()
+                    .await?;
                 let answer: Value = serde_json::from_slice(&answer)?;
-                Ok(answer["id"].as_u64().context("no name of the torrent")?.to_string())
+                Ok(answer["id"]
+                    .as_u64()
+                    .context("no name of the torrent")?
+                    .to_string())
             }
         }
     }
@@ -52,15 +58,22 @@ impl Api {
     async fn has(self, name: &str) -> Result<bool> {
         match self {
             Self::Aria2 => {
-                let keys = json!([name, ["status", "completedLength", "totalLength", "errorMessage"]]);
+                let keys = json!([
+                    name,
+                    ["status", "completedLength", "totalLength", "errorMessage"]
+                ]);
                 let status = call("aria2.tellStatus", &keys).await?;
                 if status["status"] == "error" {
                     bail!("aria2 gave up: {}", status["errorMessage"]);
                 }
-                Ok(status["totalLength"] != "0" && status["completedLength"] == status["totalLength"])
+                Ok(status["totalLength"] != "0"
+                    && status["completedLength"] == status["totalLength"])
             }
             Self::Rqbit => {
-                let body = Body::get(RQBIT_API, &format!("/torrents/{name}/stats/v1")).await?.whole().await?;
+                let body = Body::get(RQBIT_API, &format!("/torrents/{name}/stats/v1"))
+                    .await?
+                    .whole()
+                    .await?;
                 let stats: Value = serde_json::from_slice(&body)?;
                 if !stats["error"].is_null() {
                     bail!("rqbit gave up: {}", stats["error"]);
@@ -82,12 +95,19 @@ pub(crate) async fn join(api: Api, torrent: &Path, at: Option<SystemTime>) -> Re
     while !api.has(&name).await? {
         sleep(POLL_INTERVAL).await;
     }
-    Ok(Pulled { blobs: Vec::new(), began, took: begin.elapsed() })
+    Ok(Pulled {
+        blobs: Vec::new(),
+        began,
+        took: begin.elapsed(),
+    })
 }
 
 async fn call(method: &str, params: &Value) -> Result<Value> {
     let request = json!({"jsonrpc": "2.0", "id": "bench", "method": method, "params": params});
-    let answer = Body::post(ARIA2_API, "/jsonrpc", request.to_string().as_bytes()).await?.whole().await?;
+    let answer = Body::post(ARIA2_API, "/jsonrpc", request.to_string().as_bytes())
+        .await?
+        .whole()
+        .await?;
     let mut answer: Value = serde_json::from_slice(&answer)?;
     if !answer["error"].is_null() {
         bail!("{method}: {}", answer["error"]);

@@ -32,15 +32,23 @@ pub(crate) async fn links(rate: u32, streams: u32) -> Result<ExitCode> {
         bail!("{IPERF} is not installed");
     }
     let measure = async |world: &mut World| measure(world, rate, streams).await;
-    println!("{}", world::live(&beside("darter"), CONGESTION, measure).await?);
+    println!(
+        "{}",
+        world::live(&beside("darter"), CONGESTION, measure).await?
+    );
     Ok(ExitCode::SUCCESS)
 }
 
 async fn measure(world: &mut World, rate: u32, streams: u32) -> Result<Value> {
     let hosts = world.hosts(HOSTS).await?;
     limit_all(&hosts, rate).await?;
-    let servers =
-        hosts.iter().map(|host| Daemon::start(IPERF, host.run(IPERF).arg("--server"), &world.log(&host.name)));
+    let servers = hosts.iter().map(|host| {
+        Daemon::start(
+            IPERF,
+            host.run(IPERF).arg("--server"),
+            &world.log(&host.name),
+        )
+    });
     let _servers = servers.collect::<Result<Vec<_>>>()?;
     for host in &hosts {
         // Ends with an error until there is a server.
@@ -52,7 +60,10 @@ async fn measure(world: &mut World, rate: u32, streams: u32) -> Result<Value> {
     let much = ["--time", &time];
     let pairs = hosts.iter().zip(hosts.iter().cycle().skip(1));
     let sent = try_join_all(pairs.map(|(from, to)| send(from, to, streams, &much))).await?;
-    let (cpu_s, gib) = (before.used_since()?, sent.iter().sum::<u64>() as f64 / f64::from(1 << 30));
+    let (cpu_s, gib) = (
+        before.used_since()?,
+        sent.iter().sum::<u64>() as f64 / f64::from(1 << 30),
+    );
     Ok(json!({
         "mode": "links",
         "hosts": HOSTS,
@@ -67,7 +78,18 @@ async fn measure(world: &mut World, rate: u32, streams: u32) -> Result<Value> {
 /// Sends from one host to another; returns the bytes that have come.
 async fn send(from: &Host, to: &Host, streams: u32, much: &[&str]) -> Result<u64> {
     let streams = streams.to_string();
-    let run = from.run(IPERF).args(["--json", "--client", &to.address.to_string(), "--parallel", &streams]).args(much);
+    let run = from
+        .run(IPERF)
+        .args([
+            "--json",
+            "--client",
+            &to.address.to_string(),
+            "--parallel",
+            &streams,
+        ])
+        .args(much);
     let said: Value = serde_json::from_str(&run.output().await?)?;
-    said["end"]["sum_received"]["bytes"].as_u64().with_context(|| format!("{IPERF} does not say what has come"))
+    said["end"]["sum_received"]["bytes"]
+        .as_u64()
+        .with_context(|| format!("{IPERF} does not say what has come"))
 }

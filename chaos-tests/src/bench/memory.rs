@@ -34,12 +34,16 @@ impl Hold {
     #[must_use]
     pub fn take() -> Self {
         // Where there is no such parameter nobody is told.
-        let before = fs::read_to_string(REPORTED_ORDER).ok().map(|order| order.trim().to_owned());
+        let before = fs::read_to_string(REPORTED_ORDER)
+            .ok()
+            .map(|order| order.trim().to_owned());
         let before = before.filter(|order| order != NO_ORDER);
         if before.is_some()
             && let Err(error) = fs::write(REPORTED_ORDER, NO_ORDER)
         {
-            eprintln!("bench: free memory goes back to this machine's host meanwhile, and is slow to come: {error}");
+            eprintln!(
+                "bench: free memory goes back to this machine's host meanwhile, and is slow to come: {error}"
+            );
         }
         Self { before }
     }
@@ -56,7 +60,9 @@ impl Drop for Hold {
 
 /// Touches as much memory as the writing of so many bytes takes, at most half of what is available, and gives it back.
 pub async fn touch(bytes: u64) -> Result<()> {
-    let text = tokio::fs::read_to_string("/proc/meminfo").await.context("/proc/meminfo")?;
+    let text = tokio::fs::read_to_string("/proc/meminfo")
+        .await
+        .context("/proc/meminfo")?;
     let available = available_bytes(&text).context("/proc/meminfo tells no available memory")?;
     let wanted = bytes.saturating_mul(SHARE).min(available / LEFT_DIVISOR);
     let touched = move || {
@@ -64,11 +70,15 @@ pub async fn touch(bytes: u64) -> Result<()> {
         let memory: Vec<Vec<u8>> = (0..chunks).map(|_| vec![1; CHUNK_BYTES]).collect();
         black_box(&memory);
     };
-    tokio::task::spawn_blocking(touched).await.context("memory could not be touched")
+    tokio::task::spawn_blocking(touched)
+        .await
+        .context("memory could not be touched")
 }
 
 fn available_bytes(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    let line = meminfo
+        .lines()
+        .find_map(|line| line.strip_prefix("MemAvailable:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
 }

@@ -52,23 +52,41 @@ pub(crate) struct Entrant {
 impl Entrant {
     /// What he is called in what is printed.
     pub(crate) fn name(&self) -> String {
-        format!("{}{}", name(&self.contestant), if self.killed { "-killed" } else { "" })
+        format!(
+            "{}{}",
+            name(&self.contestant),
+            if self.killed { "-killed" } else { "" }
+        )
     }
 }
 
 /// Lets an entrant run in `world`, which is new, and gives the fields of its line. Runs are counted from 0.
-pub(crate) async fn play(world: &mut World, settings: &Settings, entrant: &Entrant, run: usize) -> Result<Value> {
+pub(crate) async fn play(
+    world: &mut World,
+    settings: &Settings,
+    entrant: &Entrant,
+    run: usize,
+) -> Result<Value> {
     let mut course = Course::set(world, settings).await?;
     let mut team = Team::ready(entrant.contestant, &entrant.program, world, &course).await?;
-    let slow = if settings.mode == Mode::Slow { slow_nodes(settings.nodes, run) } else { Vec::new() };
+    let slow = if settings.mode == Mode::Slow {
+        slow_nodes(settings.nodes, run)
+    } else {
+        Vec::new()
+    };
     let mut nodes = 0..settings.nodes;
     if settings.mode == Mode::Warm {
         let first = team.client(&course, 0, None, false)?;
-        Pulled::by(first).await.context("the neighbour that is to have the image")?;
+        Pulled::by(first)
+            .await
+            .context("the neighbour that is to have the image")?;
         nodes.start = 1;
     }
     course.shape(settings, &slow).await?;
-    let (bytes, links) = (wanted_bytes(settings, &course), links(settings, &nodes, &slow));
+    let (bytes, links) = (
+        wanted_bytes(settings, &course),
+        links(settings, &nodes, &slow),
+    );
     memory::touch(bytes.saturating_mul(nodes.len() as u64)).await?;
 
     let (sent_before, left_before) = course.count().await?;
@@ -78,7 +96,11 @@ pub(crate) async fn play(world: &mut World, settings: &Settings, entrant: &Entra
     let tree = Tree::now()?;
     let mut rng = StdRng::seed_from_u64(settings.seed.rotate_left(32) ^ run as u64);
     let (mut pulls, mut victims) = (Vec::new(), Vec::new());
-    let wave = if settings.mode == Mode::Rolling { settings.wave.unwrap_or(WAVE) } else { nodes.len() };
+    let wave = if settings.mode == Mode::Rolling {
+        settings.wave.unwrap_or(WAVE)
+    } else {
+        nodes.len()
+    };
     for wave in waves(nodes, wave) {
         let (mut running, at) = start(settings, &course, &team, wave, &mut rng)?;
         if entrant.killed {
@@ -90,7 +112,10 @@ pub(crate) async fn play(world: &mut World, settings: &Settings, entrant: &Entra
     }
     let (own_share, machine_share) = (tree.busy_since()?, tree.machine_busy_since()?);
     let (cpu, cpu_kernel) = used_between(&cpu_before, &cpu_times(&pids));
-    let peak_memory_bytes = pids.iter().filter_map(|pid| peak_memory_bytes(*pid).ok()).max();
+    let peak_memory_bytes = pids
+        .iter()
+        .filter_map(|pid| peak_memory_bytes(*pid).ok())
+        .max();
     let (sent, left) = course.count().await?;
     let gained = gained(&agents_before, team.cluster.metrics().await?);
 
@@ -108,12 +133,16 @@ pub(crate) async fn play(world: &mut World, settings: &Settings, entrant: &Entra
         cpu,
         cpu_kernel,
         peak_memory_bytes,
-        peer_bytes: (!gained.is_empty()).then(|| gained.values().map(Metrics::bytes_from_peers).sum()),
+        peer_bytes: (!gained.is_empty())
+            .then(|| gained.values().map(Metrics::bytes_from_peers).sum()),
         own_share,
         machine_share,
     };
     let mut line = measured.json();
-    extend(&mut line, found(settings, &gained, &slow, &victims, course.image.bytes()));
+    extend(
+        &mut line,
+        found(settings, &gained, &slow, &victims, course.image.bytes()),
+    );
     Ok(line)
 }
 
@@ -126,21 +155,40 @@ fn start(
     rng: &mut StdRng,
 ) -> Result<(Pulls, SystemTime)> {
     let at = SystemTime::now() + LEAD + LEAD_PER_NODE * u32::try_from(nodes.len())?;
-    let direct = seconds(course.image.bytes(), f64::from(settings.registry_rate.min(settings.rate)));
-    let deadline = DEADLINE_SLACK + Duration::from_secs_f64(direct * settings.nodes as f64 * DEADLINE_FACTOR);
+    let direct = seconds(
+        course.image.bytes(),
+        f64::from(settings.registry_rate.min(settings.rate)),
+    );
+    let deadline =
+        DEADLINE_SLACK + Duration::from_secs_f64(direct * settings.nodes as f64 * DEADLINE_FACTOR);
     let partial = settings.mode == Mode::Partial;
     let clients = nodes.map(|node| {
         let own = at + Duration::from_millis(rng.random_range(0..=settings.spread));
-        Ok((node, team.client(course, node, Some(own), partial)?.within(deadline)))
+        Ok((
+            node,
+            team.client(course, node, Some(own), partial)?
+                .within(deadline),
+        ))
     });
     // BitTorrent programs name no blobs.
     let named = !partial && team.swarm.is_none();
-    Ok((Pulls::begin(clients.collect::<Result<_>>()?, named.then_some(&course.image))?, at))
+    Ok((
+        Pulls::begin(
+            clients.collect::<Result<_>>()?,
+            named.then_some(&course.image),
+        )?,
+        at,
+    ))
 }
 
 /// Kills the agent that has fetched most from the registry, and another one.
 async fn kill(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Vec<usize>> {
-    let fetched: Vec<u64> = cluster.metrics().await?.values().map(Metrics::bytes_from_registry).collect();
+    let fetched: Vec<u64> = cluster
+        .metrics()
+        .await?
+        .values()
+        .map(Metrics::bytes_from_registry)
+        .collect();
     let victims = victims(&fetched, rng).context("nobody has fetched anything by now")?;
     cluster.kill(&victims).await?;
     Ok(victims)
@@ -163,7 +211,10 @@ fn cpu_times(pids: &[Pid]) -> Vec<CpuTimes> {
 
 /// Seconds of those that still live: all, and the kernel's part of them.
 fn used_between(before: &[CpuTimes], after: &[CpuTimes]) -> (f64, f64) {
-    let living = before.iter().zip(after).filter_map(|(before, after)| before.zip(*after));
+    let living = before
+        .iter()
+        .zip(after)
+        .filter_map(|(before, after)| before.zip(*after));
     living.fold((0.0, 0.0), |sum, (before, after)| {
         let kernel = after.1.saturating_sub(before.1);
         let all = kernel + after.0.saturating_sub(before.0);
@@ -172,43 +223,88 @@ fn used_between(before: &[CpuTimes], after: &[CpuTimes]) -> (f64, f64) {
 }
 
 fn links(settings: &Settings, nodes: &Range<usize>, slow: &[usize]) -> Links {
-    let up = |node| f64::from(if slow.contains(&node) { slow_rate(settings) } else { settings.rate });
+    let up = |node| {
+        f64::from(if slow.contains(&node) {
+            slow_rate(settings)
+        } else {
+            settings.rate
+        })
+    };
     // Where a neighbour has the image, it is the source and not the registry.
-    let source = if settings.mode == Mode::Warm { settings.rate } else { settings.registry_rate };
-    Links { source: f64::from(source), down: f64::from(settings.rate), ups: nodes.clone().map(up).collect() }
+    let source = if settings.mode == Mode::Warm {
+        settings.rate
+    } else {
+        settings.registry_rate
+    };
+    Links {
+        source: f64::from(source),
+        down: f64::from(settings.rate),
+        ups: nodes.clone().map(up).collect(),
+    }
 }
 
 /// Two others in each run, so that in the end everybody has been slow, and thus everybody who fetches.
 fn slow_nodes(nodes: usize, run: usize) -> Vec<usize> {
-    (0..PICKED).map(|index| (run * PICKED + index) % nodes).collect()
+    (0..PICKED)
+        .map(|index| (run * PICKED + index) % nodes)
+        .collect()
 }
 
 fn waves(nodes: Range<usize>, wave: usize) -> Vec<Range<usize>> {
-    nodes.clone().step_by(wave.max(1)).map(|first| first..(first + wave).min(nodes.end)).collect()
+    nodes
+        .clone()
+        .step_by(wave.max(1))
+        .map(|first| first..(first + wave).min(nodes.end))
+        .collect()
 }
 
 /// Who has fetched most, and one of the others; None where nobody has fetched anything.
 fn victims(fetched: &[u64], rng: &mut StdRng) -> Option<Vec<usize>> {
-    let (first, _) = fetched.iter().enumerate().filter(|(_, bytes)| **bytes > 0).max_by_key(|(_, bytes)| **bytes)?;
+    let (first, _) = fetched
+        .iter()
+        .enumerate()
+        .filter(|(_, bytes)| **bytes > 0)
+        .max_by_key(|(_, bytes)| **bytes)?;
     let others: Vec<usize> = (0..fetched.len()).filter(|node| *node != first).collect();
     Some(vec![first, *others.choose(rng)?])
 }
 
 /// Times in seconds since the first of these began.
 fn times(pulls: &[Pulled]) -> Result<Vec<Times>> {
-    let first = pulls.iter().map(|pulled| pulled.began).min().context("nobody finished")?;
+    let first = pulls
+        .iter()
+        .map(|pulled| pulled.began)
+        .min()
+        .context("nobody finished")?;
     let of_one = |pulled: &Pulled| {
-        let began = pulled.began.duration_since(first).unwrap_or_default().as_secs_f64();
+        let began = pulled
+            .began
+            .duration_since(first)
+            .unwrap_or_default()
+            .as_secs_f64();
         // The config comes first and is nothing that anybody waits for.
-        let first_byte = pulled.blobs.get(1).map(|blob| blob.first_byte.as_secs_f64());
-        Times { began, ended: began + pulled.took.as_secs_f64(), first_byte }
+        let first_byte = pulled
+            .blobs
+            .get(1)
+            .map(|blob| blob.first_byte.as_secs_f64());
+        Times {
+            began,
+            ended: began + pulled.took.as_secs_f64(),
+            first_byte,
+        }
     };
     Ok(pulls.iter().map(of_one).collect())
 }
 
 /// What agents have counted during the run, by node, of those that live.
-fn gained(before: &BTreeMap<usize, Metrics>, after: BTreeMap<usize, Metrics>) -> BTreeMap<usize, Metrics> {
-    after.into_iter().map(|(node, now)| (node, now.since(&before[&node]))).collect()
+fn gained(
+    before: &BTreeMap<usize, Metrics>,
+    after: BTreeMap<usize, Metrics>,
+) -> BTreeMap<usize, Metrics> {
+    after
+        .into_iter()
+        .map(|(node, now)| (node, now.since(&before[&node])))
+        .collect()
 }
 
 /// What agents alone can say, and what was done to them.
@@ -220,7 +316,14 @@ fn found(
     image_bytes: u64,
 ) -> Value {
     let mut found = json!({});
-    let names = |nodes: &[usize]| json!(nodes.iter().map(|node| format!("h{}", node + 1)).collect::<Vec<_>>());
+    let names = |nodes: &[usize]| {
+        json!(
+            nodes
+                .iter()
+                .map(|node| format!("h{}", node + 1))
+                .collect::<Vec<_>>()
+        )
+    };
     if !slow.is_empty() {
         found["slow_nodes"] = names(slow);
     }
@@ -231,10 +334,16 @@ fn found(
         return found;
     }
     found["fallbacks"] = json!(gained.values().map(Metrics::fallbacks).sum::<u64>());
-    found["fetchers"] = json!(gained.values().filter(|gain| gain.bytes_from_registry() > 0).count());
+    found["fetchers"] = json!(
+        gained
+            .values()
+            .filter(|gain| gain.bytes_from_registry() > 0)
+            .count()
+    );
     if !slow.is_empty() {
         let of_slow = slow.iter().filter_map(|node| gained.get(node));
-        found["slow_nodes_fetched_bytes"] = json!(of_slow.map(Metrics::bytes_from_registry).sum::<u64>());
+        found["slow_nodes_fetched_bytes"] =
+            json!(of_slow.map(Metrics::bytes_from_registry).sum::<u64>());
     }
     if settings.mode == Mode::Partial {
         // There is no counter of what nobody read: it is what came and did not go to the client.
@@ -242,9 +351,14 @@ fn found(
             (gain.bytes_from_peers() + gain.bytes_from_registry())
                 .saturating_sub(gain.total("darter_client_sent_bytes_total"))
         };
-        let all: Vec<f64> = gained.values().map(|gain| unread(gain) as f64 / image_bytes as f64).collect();
-        found["unread_share_of_image_per_node"] = json!(rounded(all.iter().sum::<f64>() / all.len() as f64));
-        found["unread_share_of_image_worst"] = json!(rounded(all.iter().copied().fold(0.0, f64::max)));
+        let all: Vec<f64> = gained
+            .values()
+            .map(|gain| unread(gain) as f64 / image_bytes as f64)
+            .collect();
+        found["unread_share_of_image_per_node"] =
+            json!(rounded(all.iter().sum::<f64>() / all.len() as f64));
+        found["unread_share_of_image_worst"] =
+            json!(rounded(all.iter().copied().fold(0.0, f64::max)));
     }
     found
 }
@@ -276,7 +390,10 @@ mod tests {
     fn a_fetcher_dies_and_somebody_else() {
         for run in 0..20 {
             let picked = victims(&[0, 5, 9, 0], &mut StdRng::seed_from_u64(run)).unwrap();
-            assert!(picked[0] == 2 && picked[1] != 2 && picked[1] < 4, "{picked:?}");
+            assert!(
+                picked[0] == 2 && picked[1] != 2 && picked[1] < 4,
+                "{picked:?}"
+            );
         }
         assert_eq!(victims(&[0, 0], &mut StdRng::seed_from_u64(1)), None);
         assert_eq!(victims(&[3], &mut StdRng::seed_from_u64(1)), None);
@@ -292,25 +409,53 @@ mod tests {
                 longest_gap: Duration::ZERO,
             };
             let began = UNIX_EPOCH + Duration::from_secs(began);
-            Pulled { blobs: vec![received(99), received(first_byte)], began, took: Duration::from_secs(took) }
+            Pulled {
+                blobs: vec![received(99), received(first_byte)],
+                began,
+                took: Duration::from_secs(took),
+            }
         };
         let times = times(&[pulled(105, 7, 2), pulled(103, 4, 1)]).unwrap();
-        assert_eq!(times[0], Times { began: 2.0, ended: 9.0, first_byte: Some(2.0) });
-        assert_eq!(times[1], Times { began: 0.0, ended: 4.0, first_byte: Some(1.0) });
+        assert_eq!(
+            times[0],
+            Times {
+                began: 2.0,
+                ended: 9.0,
+                first_byte: Some(2.0)
+            }
+        );
+        assert_eq!(
+            times[1],
+            Times {
+                began: 0.0,
+                ended: 4.0,
+                first_byte: Some(1.0)
+            }
+        );
     }
 
     #[test]
     fn only_the_living_have_used_anything() {
         let times = |own, kernel| Some((Duration::from_secs(own), Duration::from_secs(kernel)));
-        assert_eq!(used_between(&[times(5, 1), times(7, 7)], &[times(8, 3), None]), (5.0, 2.0));
+        assert_eq!(
+            used_between(&[times(5, 1), times(7, 7)], &[times(8, 3), None]),
+            (5.0, 2.0)
+        );
     }
 
     #[test]
     fn what_an_agent_had_before_and_who_died_does_not_count() {
-        let agent = |peers: u64| Metrics::parse(&format!("darter_peer_received_bytes_total {peers}\n"));
-        let gained = gained(&[(0, agent(10)), (1, agent(0))].into(), [(0, agent(15))].into());
+        let agent =
+            |peers: u64| Metrics::parse(&format!("darter_peer_received_bytes_total {peers}\n"));
+        let gained = gained(
+            &[(0, agent(10)), (1, agent(0))].into(),
+            [(0, agent(15))].into(),
+        );
         assert_eq!(
-            gained.into_iter().map(|(node, gain)| (node, gain.bytes_from_peers())).collect::<Vec<_>>(),
+            gained
+                .into_iter()
+                .map(|(node, gain)| (node, gain.bytes_from_peers()))
+                .collect::<Vec<_>>(),
             [(0, 5)]
         );
     }

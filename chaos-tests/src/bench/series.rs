@@ -25,10 +25,17 @@ pub(crate) async fn series(settings: &Settings) -> Result<ExitCode> {
         for (entrant, kept) in entrants.iter().zip(&mut kept) {
             if !settings.json {
                 let (mode, runs) = (name(&settings.mode), settings.runs());
-                eprintln!("bench {mode}: run {} of {runs}, {}", run + 1, entrant.name());
+                eprintln!(
+                    "bench {mode}: run {} of {runs}, {}",
+                    run + 1,
+                    entrant.name()
+                );
             }
             let mut line = head(settings, entrant);
-            extend(&mut line, json!({"run": run + 1, "seed": settings.seed, "image": settings.image}));
+            extend(
+                &mut line,
+                json!({"run": run + 1, "seed": settings.seed, "image": settings.image}),
+            );
             match repeated(settings, entrant, run).await {
                 Ok(measured) => {
                     extend(&mut line, measured);
@@ -45,7 +52,11 @@ pub(crate) async fn series(settings: &Settings) -> Result<ExitCode> {
     for line in summary(settings, &entrants, &kept) {
         println!("{line}");
     }
-    Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if failed {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 /// A run, again where the machine was too busy, up to the allowed number of times. The least busy one counts.
@@ -82,20 +93,41 @@ fn entrants(settings: &Settings) -> Result<Vec<Entrant>> {
     }
     let congestions = congestions();
     if !congestions.contains(&settings.congestion) {
-        problems.push(format!("this kernel has no {}, but {}", settings.congestion, congestions.join(", ")));
+        problems.push(format!(
+            "this kernel has no {}, but {}",
+            settings.congestion,
+            congestions.join(", ")
+        ));
     }
-    problems.extend(TOOLS.iter().filter(|tool| !installed(tool)).map(|tool| format!("{tool} is not installed")));
+    problems.extend(
+        TOOLS
+            .iter()
+            .filter(|tool| !installed(tool))
+            .map(|tool| format!("{tool} is not installed")),
+    );
     let mut entrants = Vec::new();
     for contestant in [vec![Contestant::Darter], settings.others()].concat() {
         match contestant.program(&settings.darter, &settings.tools) {
-            Ok(program) => entrants.push(Entrant { contestant, program, killed: false }),
-            Err(reason) if settings.against.is_some() || contestant == Contestant::Darter => problems.push(reason),
+            Ok(program) => entrants.push(Entrant {
+                contestant,
+                program,
+                killed: false,
+            }),
+            Err(reason) if settings.against.is_some() || contestant == Contestant::Darter => {
+                problems.push(reason)
+            }
             Err(reason) => eprintln!("bench: without {reason}"),
         }
     }
     if settings.mode == Mode::Fail {
         // What is undisturbed is what this is compared with.
-        let killed: Vec<Entrant> = entrants.iter().map(|it| Entrant { killed: true, ..it.clone() }).collect();
+        let killed: Vec<Entrant> = entrants
+            .iter()
+            .map(|it| Entrant {
+                killed: true,
+                ..it.clone()
+            })
+            .collect();
         entrants.splice(0..0, killed);
     }
     if !problems.is_empty() {
@@ -119,7 +151,11 @@ fn head(settings: &Settings, entrant: &Entrant) -> Value {
 fn summary(settings: &Settings, entrants: &[Entrant], kept: &[Vec<Value>]) -> Vec<Value> {
     let (mut lines, mut ratios) = (Vec::new(), Vec::new());
     let mut first: Option<(&Entrant, Map<String, Value>)> = None;
-    for (entrant, runs) in entrants.iter().zip(kept).filter(|(_, runs)| !runs.is_empty()) {
+    for (entrant, runs) in entrants
+        .iter()
+        .zip(kept)
+        .filter(|(_, runs)| !runs.is_empty())
+    {
         let counted = quiet(runs);
         let medians = medians(&counted);
         let busy = runs.iter().filter(|run| !run["busy"].is_null()).count();
@@ -157,7 +193,11 @@ fn summary(settings: &Settings, entrants: &[Entrant], kept: &[Vec<Value>]) -> Ve
 /// The runs for which the machine was not too busy, or all where there is none of these.
 fn quiet(runs: &[Value]) -> Vec<&Value> {
     let quiet: Vec<&Value> = runs.iter().filter(|run| run["busy"].is_null()).collect();
-    if quiet.is_empty() { runs.iter().collect() } else { quiet }
+    if quiet.is_empty() {
+        runs.iter().collect()
+    } else {
+        quiet
+    }
 }
 
 #[cfg(test)]
@@ -175,9 +215,16 @@ mod tests {
     fn a_busy_run_is_repeated_until_it_is_not_or_the_last_time() {
         let attempt = |busy: Option<&str>, share| json!({"busy": busy, "machine_share": share});
         let settled = |attempts: &[&Value], repeats| {
-            super::settled(&attempts.iter().map(|it| (*it).clone()).collect::<Vec<_>>(), repeats)
+            super::settled(
+                &attempts.iter().map(|it| (*it).clone()).collect::<Vec<_>>(),
+                repeats,
+            )
         };
-        let (quiet, busy, busier) = (attempt(None, 0.6), attempt(Some("others"), 0.85), attempt(Some("own"), 0.97));
+        let (quiet, busy, busier) = (
+            attempt(None, 0.6),
+            attempt(Some("others"), 0.85),
+            attempt(Some("own"), 0.97),
+        );
         assert_eq!(settled(&[&quiet], 3), Some(0));
         assert_eq!(settled(&[&busy], 3), None);
         assert_eq!(settled(&[&busy, &busier, &busy], 3), None);
@@ -202,12 +249,30 @@ mod tests {
     #[test]
     fn the_summary_has_medians_and_ratios() {
         let settings = Arguments::parse_from(["bench", "cold"]).rollout.unwrap();
-        let entrant = |contestant| Entrant { contestant, program: PathBuf::new(), killed: false };
-        let entrants = [entrant(Contestant::Darter), entrant(Contestant::Direct), entrant(Contestant::Aria2)];
+        let entrant = |contestant| Entrant {
+            contestant,
+            program: PathBuf::new(),
+            killed: false,
+        };
+        let entrants = [
+            entrant(Contestant::Darter),
+            entrant(Contestant::Direct),
+            entrant(Contestant::Aria2),
+        ];
         let kept = [vec![run(2.0, None)], vec![run(8.0, None)], Vec::new()];
         let lines = summary(&settings, &entrants, &kept);
-        assert_eq!(lines.len(), 3, "two with medians, one ratio, nothing of who never finished: {lines:?}");
-        assert_eq!((&lines[0]["contestant"], &lines[0]["last_s"]), (&json!("darter"), &json!(2.0)));
-        assert_eq!((&lines[2]["to"], &lines[2]["last"]), (&json!("direct"), &json!(0.25)));
+        assert_eq!(
+            lines.len(),
+            3,
+            "two with medians, one ratio, nothing of who never finished: {lines:?}"
+        );
+        assert_eq!(
+            (&lines[0]["contestant"], &lines[0]["last_s"]),
+            (&json!("darter"), &json!(2.0))
+        );
+        assert_eq!(
+            (&lines[2]["to"], &lines[2]["last"]),
+            (&json!("direct"), &json!(0.25))
+        );
     }
 }

@@ -30,16 +30,25 @@ struct Swarms {
 
 /// Serves until the process ends.
 pub(crate) async fn serve(listen: SocketAddr) -> Result<()> {
-    let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
+    let listener = TcpListener::bind(listen)
+        .await
+        .with_context(|| format!("cannot listen on {listen}"))?;
     let swarms = Arc::new(Mutex::new(Swarms::default()));
     let answer = move |request: &Request<Incoming>, from: SocketAddr| {
-        let target = request.uri().path_and_query().map_or("", |target| target.as_str());
+        let target = request
+            .uri()
+            .path_and_query()
+            .map_or("", |target| target.as_str());
         let mut swarms = swarms.lock().unwrap_or_else(PoisonError::into_inner);
         let peers = match from {
             SocketAddr::V4(from) => swarms.announce(target, *from.ip()),
             SocketAddr::V6(_) => None,
         };
-        let status = if peers.is_some() { StatusCode::OK } else { StatusCode::BAD_REQUEST };
+        let status = if peers.is_some() {
+            StatusCode::OK
+        } else {
+            StatusCode::BAD_REQUEST
+        };
         let mut response = Response::new(Full::from(peers.unwrap_or_default()));
         *response.status_mut() = status;
         response
@@ -51,17 +60,28 @@ impl Swarms {
     /// Enters who asks, or takes him out if he leaves, and returns the others; None for what is not an announcement.
     fn announce(&mut self, target: &str, address: Ipv4Addr) -> Option<Vec<u8>> {
         let query = target.strip_prefix(PATH)?.strip_prefix('?')?;
-        let value = |key: &str| query.split('&').find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='));
+        let value = |key: &str| {
+            query
+                .split('&')
+                .find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='))
+        };
         // Clients may escape the same bytes differently.
         let torrent = unescaped(value("info_hash")?)?;
-        let own = (torrent, SocketAddrV4::new(address, value("port")?.parse().ok()?));
+        let own = (
+            torrent,
+            SocketAddrV4::new(address, value("port")?.parse().ok()?),
+        );
         if value("event") == Some("stopped") {
             self.members.remove(&own);
         } else {
             self.members.insert(own.clone());
         }
-        let others = self.members.iter().filter(|member| member.0 == own.0 && **member != own);
-        let peers = others.flat_map(|(_, peer)| [&peer.ip().octets()[..], &peer.port().to_be_bytes()].concat());
+        let others = self
+            .members
+            .iter()
+            .filter(|member| member.0 == own.0 && **member != own);
+        let peers = others
+            .flat_map(|(_, peer)| [&peer.ip().octets()[..], &peer.port().to_be_bytes()].concat());
         let peers: Vec<u8> = peers.collect();
         let head = format!("d8:intervali{INTERVAL_SECONDS}e5:peers{}:", peers.len());
         Some([head.as_bytes(), &peers, b"e"].concat())
@@ -99,28 +119,60 @@ mod tests {
     fn everybody_is_told_of_the_others() {
         let mut swarms = Swarms::default();
         let ask = "/announce?info_hash=%01a&peer_id=x&port=6881&event=started&compact=1";
-        assert_eq!(swarms.announce(ask, ip(1)).unwrap(), b"d8:intervali5e5:peers0:e");
+        assert_eq!(
+            swarms.announce(ask, ip(1)).unwrap(),
+            b"d8:intervali5e5:peers0:e"
+        );
         let same = "/announce?port=258&info_hash=%01%61";
-        assert_eq!(swarms.announce(same, ip(2)).unwrap(), b"d8:intervali5e5:peers6:\x0a\x4d\x00\x01\x1a\xe1e");
-        assert_eq!(swarms.announce(ask, ip(1)).unwrap(), b"d8:intervali5e5:peers6:\x0a\x4d\x00\x02\x01\x02e");
+        assert_eq!(
+            swarms.announce(same, ip(2)).unwrap(),
+            b"d8:intervali5e5:peers6:\x0a\x4d\x00\x01\x1a\xe1e"
+        );
+        assert_eq!(
+            swarms.announce(ask, ip(1)).unwrap(),
+            b"d8:intervali5e5:peers6:\x0a\x4d\x00\x02\x01\x02e"
+        );
     }
 
     #[test]
     fn swarms_do_not_mix_and_who_leaves_is_forgotten() {
         let mut swarms = Swarms::default();
         let nobody = b"d8:intervali5e5:peers0:e";
-        swarms.announce("/announce?info_hash=a&port=1", ip(1)).unwrap();
-        assert_eq!(swarms.announce("/announce?info_hash=b&port=1", ip(2)).unwrap(), nobody);
-        swarms.announce("/announce?info_hash=a&port=1&event=stopped", ip(1)).unwrap();
-        assert_eq!(swarms.announce("/announce?info_hash=a&port=1", ip(3)).unwrap(), nobody);
+        swarms
+            .announce("/announce?info_hash=a&port=1", ip(1))
+            .unwrap();
+        assert_eq!(
+            swarms
+                .announce("/announce?info_hash=b&port=1", ip(2))
+                .unwrap(),
+            nobody
+        );
+        swarms
+            .announce("/announce?info_hash=a&port=1&event=stopped", ip(1))
+            .unwrap();
+        assert_eq!(
+            swarms
+                .announce("/announce?info_hash=a&port=1", ip(3))
+                .unwrap(),
+            nobody
+        );
     }
 
     #[test]
     fn what_is_not_an_announcement_gets_no_answer() {
         let mut swarms = Swarms::default();
-        for odd in ["/", "/announce", "/announce?port=1", "/announce?info_hash=a", "/announce?info_hash=%zz&port=1"] {
+        for odd in [
+            "/",
+            "/announce",
+            "/announce?port=1",
+            "/announce?info_hash=a",
+            "/announce?info_hash=%zz&port=1",
+        ] {
             assert_eq!(swarms.announce(odd, ip(1)), None, "{odd}");
         }
-        assert_eq!(swarms.announce("/announce?info_hash=a&port=70000", ip(1)), None);
+        assert_eq!(
+            swarms.announce("/announce?info_hash=a&port=70000", ip(1)),
+            None
+        );
     }
 }

@@ -54,22 +54,34 @@ fn main() -> Result<ExitCode> {
     }
     let begun = Instant::now();
     let report = if let Some(sweep) = &args.sweep {
-        let written = sweep::run(&args.scenario, sweep, args.seeds, &args.out, |row| eprintln!("{row}"))?;
+        let written = sweep::run(&args.scenario, sweep, args.seeds, &args.out, |row| {
+            eprintln!("{row}")
+        })?;
         for file in written {
             println!("{}", file.display());
         }
         return Ok(ExitCode::SUCCESS);
     } else if let Some(file) = &args.replay {
-        let record = File::open(file).with_context(|| format!("{} cannot be read", file.display()))?;
-        let filter = Filter { node: args.node, from: args.from, until: args.until };
+        let record =
+            File::open(file).with_context(|| format!("{} cannot be read", file.display()))?;
+        let filter = Filter {
+            node: args.node,
+            from: args.from,
+            until: args.until,
+        };
         let mut out = BufWriter::new(std::io::stdout().lock());
         let mut broken = false;
-        let report = replay(BufReader::new(record), filter, |line| broken |= writeln!(out, "{line}").is_err())?;
+        let report = replay(BufReader::new(record), filter, |line| {
+            broken |= writeln!(out, "{line}").is_err()
+        })?;
         // A pager that was closed has seen enough.
-        let Some(report) = report.filter(|_| !broken) else { return Ok(ExitCode::SUCCESS) };
+        let Some(report) = report.filter(|_| !broken) else {
+            return Ok(ExitCode::SUCCESS);
+        };
         report
     } else if let Some(file) = &args.trace {
-        let to = File::create(file).with_context(|| format!("{} cannot be written", file.display()))?;
+        let to =
+            File::create(file).with_context(|| format!("{} cannot be written", file.display()))?;
         record(&args.scenario, &mut BufWriter::new(to))?
     } else {
         play(&args.scenario, &mut |_, _| ())
@@ -80,31 +92,81 @@ fn main() -> Result<ExitCode> {
         print(&report);
     }
     // Not in the report, which is the same wherever it is made.
-    eprintln!("{} events in {:.1} s", report.events, begun.elapsed().as_secs_f64());
-    Ok(if report.unfinished == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    eprintln!(
+        "{} events in {:.1} s",
+        report.events,
+        begun.elapsed().as_secs_f64()
+    );
+    Ok(if report.unfinished == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn print(report: &Report) {
     let rows = [
-        ("clients done", format!("{} (unfinished: {})", report.done, report.unfinished)),
+        (
+            "clients done",
+            format!("{} (unfinished: {})", report.done, report.unfinished),
+        ),
         ("bound", format!("{:.3} s", report.bound_s)),
-        ("last, p99, p50 over the bound", format!("{:.3}, {:.3}, {:.3}", report.last, report.p99, report.p50)),
-        ("first byte, p50, last", format!("{:.3} s, {:.3} s", report.first_byte_p50_s, report.first_byte_max_s)),
+        (
+            "last, p99, p50 over the bound",
+            format!("{:.3}, {:.3}, {:.3}", report.last, report.p99, report.p50),
+        ),
+        (
+            "first byte, p50, last",
+            format!(
+                "{:.3} s, {:.3} s",
+                report.first_byte_p50_s, report.first_byte_max_s
+            ),
+        ),
         (
             "longest wait, p50, p99, longest",
-            format!("{:.3} s, {:.3} s, {:.3} s", report.stall_p50_s, report.stall_p99_s, report.stall_max_s),
+            format!(
+                "{:.3} s, {:.3} s, {:.3} s",
+                report.stall_p50_s, report.stall_p99_s, report.stall_max_s
+            ),
         ),
-        ("registry bytes over the image", format!("{:.4}", report.egress)),
-        ("busiest holder's, likewise", format!("{:.4}", report.holder)),
-        ("registry requests, refused", format!("{}, {}", report.registry_requests, report.registry_refusals)),
-        ("control over payload", format!("{:.4} %", report.control * 100.0)),
-        ("busiest home", format!("{:.3} MB/s of control", report.home_bytes_per_s as f64 / 1e6)),
-        ("wasted over all images", format!("{:.4} %", report.wasted * 100.0)),
+        (
+            "registry bytes over the image",
+            format!("{:.4}", report.egress),
+        ),
+        (
+            "busiest holder's, likewise",
+            format!("{:.4}", report.holder),
+        ),
+        (
+            "registry requests, refused",
+            format!("{}, {}", report.registry_requests, report.registry_refusals),
+        ),
+        (
+            "control over payload",
+            format!("{:.4} %", report.control * 100.0),
+        ),
+        (
+            "busiest home",
+            format!(
+                "{:.3} MB/s of control",
+                report.home_bytes_per_s as f64 / 1e6
+            ),
+        ),
+        (
+            "wasted over all images",
+            format!("{:.4} %", report.wasted * 100.0),
+        ),
         (
             "asked, declined, told, per piece",
-            format!("{:.2}, {:.2}, {:.2}", report.asked_per_piece, report.declined_per_piece, report.news_per_piece),
+            format!(
+                "{:.2}, {:.2}, {:.2}",
+                report.asked_per_piece, report.declined_per_piece, report.news_per_piece
+            ),
         ),
-        ("fallbacks, busy, calls", format!("{}, {}, {}", report.fallbacks, report.busy, report.calls)),
+        (
+            "fallbacks, busy, calls",
+            format!("{}, {}, {}", report.fallbacks, report.busy, report.calls),
+        ),
     ];
     for (what, value) in rows {
         println!("{what:32} {value}");

@@ -53,13 +53,22 @@ pub async fn main() -> Result<ExitCode> {
 
 /// Fails where anything is otherwise than specified; with `--json` the verdicts are for whoever reads them to judge.
 pub(crate) async fn suite(args: Arguments) -> Result<ExitCode> {
-    let pem = args.ca.as_ref().map(std::fs::read).transpose().context("cannot read the certificates")?;
+    let pem = args
+        .ca
+        .as_ref()
+        .map(std::fs::read)
+        .transpose()
+        .context("cannot read the certificates")?;
     let authorization = std::env::var(AUTHORIZATION).ok().map(|value| {
         let mut value = HeaderValue::try_from(value)?;
         value.set_sensitive(true);
         anyhow::Ok(value)
     });
-    ensure!(args.base.authority().is_some(), "{} is no URL of a registry", args.base);
+    ensure!(
+        args.base.authority().is_some(),
+        "{} is no URL of a registry",
+        args.base
+    );
     let target = Target {
         base: args.base,
         proxy: args.proxy,
@@ -68,11 +77,17 @@ pub(crate) async fn suite(args: Arguments) -> Result<ExitCode> {
         authorization: authorization.transpose()?,
     };
     let subject = if let Some(image) = args.image {
-        let (repository, tag) = image.rsplit_once(':').context("an image is repository:tag")?;
+        let (repository, tag) = image
+            .rsplit_once(':')
+            .context("an image is repository:tag")?;
         Subject::There(repository.to_owned(), tag.to_owned())
     } else {
-        let seed = args.seed.unwrap_or_else(|| format!("{:08x}", rand::random::<u32>()));
-        let repository = args.repository.unwrap_or_else(|| format!("conformance/{seed}"));
+        let seed = args
+            .seed
+            .unwrap_or_else(|| format!("{:08x}", rand::random::<u32>()));
+        let repository = args
+            .repository
+            .unwrap_or_else(|| format!("conformance/{seed}"));
         Subject::Pushed { seed, repository }
     };
     let verdicts = run(&target, &subject).await?;
@@ -83,9 +98,21 @@ pub(crate) async fn suite(args: Arguments) -> Result<ExitCode> {
     for verdict in &verdicts {
         println!("{verdict}");
     }
-    let count = |of: fn(&Outcome) -> bool| verdicts.iter().filter(|verdict| of(&verdict.outcome)).count();
+    let count = |of: fn(&Outcome) -> bool| {
+        verdicts
+            .iter()
+            .filter(|verdict| of(&verdict.outcome))
+            .count()
+    };
     let violations = count(|outcome| matches!(outcome, Outcome::Violates(_)));
     let conforming = count(|outcome| *outcome == Outcome::Conforms);
-    println!("{conforming} conform, {} not supported, {violations} violate", verdicts.len() - conforming - violations);
-    Ok(if violations == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    println!(
+        "{conforming} conform, {} not supported, {violations} violate",
+        verdicts.len() - conforming - violations
+    );
+    Ok(if violations == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

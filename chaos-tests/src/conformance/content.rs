@@ -40,7 +40,12 @@ impl Content {
     pub(super) fn new(name: &str, media_type: &str, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
         let digest = sha256(&bytes);
-        Self { name: name.to_owned(), bytes, digest, media_type: media_type.to_owned() }
+        Self {
+            name: name.to_owned(),
+            bytes,
+            digest,
+            media_type: media_type.to_owned(),
+        }
     }
 
     /// Bytes that no other name or seed has.
@@ -58,7 +63,10 @@ impl Content {
 
     /// The same under its SHA-512.
     pub(super) fn by_sha512(self) -> Self {
-        Self { digest: format!("sha512:{}", hex(&Sha512::digest(&self.bytes))), ..self }
+        Self {
+            digest: format!("sha512:{}", hex(&Sha512::digest(&self.bytes))),
+            ..self
+        }
     }
 
     /// `bytes` of it as text, for headers.
@@ -85,14 +93,25 @@ pub(super) struct Made {
 
 impl Made {
     pub(super) fn new(seed: &str) -> Self {
-        let layer = Content { media_type: LAYER.to_owned(), ..Content::noise("layer", seed, LAYER_BYTES) };
+        let layer = Content {
+            media_type: LAYER.to_owned(),
+            ..Content::noise("layer", seed, LAYER_BYTES)
+        };
         let config = json!({
             "architecture": "amd64", "os": "linux", "author": seed,
             "rootfs": {"type": "layers", "diff_ids": [layer.digest]},
         });
         let config = Content::json("config", CONFIG, &config);
-        let image = Content::json("image", IMAGE, &manifest(&config, &layer, json!({"platform": "amd64"})));
-        let other_image = Content::json("other image", IMAGE, &manifest(&config, &layer, json!({"platform": "arm64"})));
+        let image = Content::json(
+            "image",
+            IMAGE,
+            &manifest(&config, &layer, json!({"platform": "amd64"})),
+        );
+        let other_image = Content::json(
+            "other image",
+            IMAGE,
+            &manifest(&config, &layer, json!({"platform": "arm64"})),
+        );
         let entry = |image: &Content, architecture: &str| {
             let mut entry = image.descriptor();
             entry["platform"] = json!({"architecture": architecture, "os": "linux"});
@@ -109,11 +128,27 @@ impl Made {
             "config": empty.descriptor(), "layers": [empty.descriptor()], "subject": image.descriptor(),
         });
         let artifact = Content::json("artifact", IMAGE, &artifact);
-        Self { layer, config, image, other_image, index, empty, artifact }
+        Self {
+            layer,
+            config,
+            image,
+            other_image,
+            index,
+            empty,
+            artifact,
+        }
     }
 
     pub(super) fn all(&self) -> [&Content; 7] {
-        [&self.layer, &self.config, &self.image, &self.other_image, &self.index, &self.empty, &self.artifact]
+        [
+            &self.layer,
+            &self.config,
+            &self.image,
+            &self.other_image,
+            &self.index,
+            &self.empty,
+            &self.artifact,
+        ]
     }
 }
 
@@ -132,8 +167,15 @@ mod tests {
     fn another_seed_is_other_content_of_the_same_lengths() {
         let (one, other) = (Made::new("00000001"), Made::new("00000002"));
         for (one, other) in one.all().into_iter().zip(other.all()) {
-            assert_eq!((one.bytes.len(), &one.name), (other.bytes.len(), &other.name));
-            assert!(one.digest != other.digest || one.name == "empty descriptor", "{}", one.name);
+            assert_eq!(
+                (one.bytes.len(), &one.name),
+                (other.bytes.len(), &other.name)
+            );
+            assert!(
+                one.digest != other.digest || one.name == "empty descriptor",
+                "{}",
+                one.name
+            );
         }
     }
 }

@@ -51,7 +51,10 @@ pub struct Target {
 
 impl fmt::Debug for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Target").field("base", &self.base).field("proxy", &self.proxy).finish_non_exhaustive()
+        f.debug_struct("Target")
+            .field("base", &self.base)
+            .field("proxy", &self.proxy)
+            .finish_non_exhaustive()
     }
 }
 
@@ -104,7 +107,8 @@ pub fn trust(pem: Option<&[u8]>) -> Result<Arc<rustls::ClientConfig>> {
         }
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let config = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?;
     let mut config = config.with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
@@ -114,7 +118,13 @@ impl Target {
     /// A registry that is asked directly.
     #[must_use]
     pub fn direct(base: Uri, tls: Arc<rustls::ClientConfig>) -> Self {
-        Self { base, proxy: None, namespace: None, tls, authorization: None }
+        Self {
+            base,
+            proxy: None,
+            namespace: None,
+            tls,
+            authorization: None,
+        }
     }
 
     /// Sends a request and collects the answer. Where a GET or HEAD is redirected, to an object store say, the answer is that of
@@ -127,8 +137,16 @@ impl Target {
             if !(reads && matches!(reply.status.as_u16(), 301 | 302 | 303 | 307 | 308)) {
                 return Ok(reply);
             }
-            let location = reply.headers.get(LOCATION).context("a redirect to nowhere")?.to_str()?;
-            url = if location.starts_with('/') { on(&url, location)? } else { location.parse()? };
+            let location = reply
+                .headers
+                .get(LOCATION)
+                .context("a redirect to nowhere")?
+                .to_str()?;
+            url = if location.starts_with('/') {
+                on(&url, location)?
+            } else {
+                location.parse()?
+            };
         }
         bail!("redirected more than {REDIRECTS_MAX} times")
     }
@@ -140,12 +158,19 @@ impl Target {
         }
         let url: Uri = to.parse().with_context(|| format!("{to} is no URL"))?;
         let path = url.path_and_query().map_or("/", |path| path.as_str());
-        if self.namespace.is_some() { on(&self.base, &self.with_namespace(path)) } else { Ok(url) }
+        if self.namespace.is_some() {
+            on(&self.base, &self.with_namespace(path))
+        } else {
+            Ok(url)
+        }
     }
 
     fn with_namespace(&self, path: &str) -> String {
         match &self.namespace {
-            Some(name) => format!("{path}{}ns={name}", if path.contains('?') { '&' } else { '?' }),
+            Some(name) => format!(
+                "{path}{}ns={name}",
+                if path.contains('?') { '&' } else { '?' }
+            ),
             None => path.to_owned(),
         }
     }
@@ -153,7 +178,9 @@ impl Target {
     async fn exchange(&self, ask: &Ask, url: &Uri) -> Result<Reply> {
         let exchange = async {
             let (stream, absolute) = self.connect(url).await?;
-            let (head, mut body) = send(stream, self.request(ask, url, absolute)?).await?.into_parts();
+            let (head, mut body) = send(stream, self.request(ask, url, absolute)?)
+                .await?
+                .into_parts();
             let mut bytes = BytesMut::new();
             let mut cut = false;
             while let Some(frame) = body.frame().await {
@@ -162,9 +189,17 @@ impl Target {
                     Ok(Err(_trailers)) => {}
                     Err(_) => cut = true,
                 }
-                ensure!(bytes.len() <= BODY_BYTES_MAX, "more than {BODY_BYTES_MAX} bytes");
+                ensure!(
+                    bytes.len() <= BODY_BYTES_MAX,
+                    "more than {BODY_BYTES_MAX} bytes"
+                );
             }
-            Ok(Reply { status: head.status, headers: head.headers, body: bytes.freeze(), cut })
+            Ok(Reply {
+                status: head.status,
+                headers: head.headers,
+                body: bytes.freeze(),
+                cut,
+            })
         };
         let answered = tokio::time::timeout(STALL_MAX, exchange).await;
         answered
@@ -172,10 +207,17 @@ impl Target {
             .with_context(|| format!("cannot ask {url}"))
     }
 
-    fn request(&self, ask: &Ask, url: &Uri, absolute: bool) -> Result<Request<BoxBody<Bytes, std::io::Error>>> {
+    fn request(
+        &self,
+        ask: &Ask,
+        url: &Uri,
+        absolute: bool,
+    ) -> Result<Request<BoxBody<Bytes, std::io::Error>>> {
         let body = match &ask.body {
             Sent::Nothing => Full::default().map_err(|never| match never {}).boxed(),
-            Sent::Whole(bytes) => Full::new(bytes.clone()).map_err(|never| match never {}).boxed(),
+            Sent::Whole(bytes) => Full::new(bytes.clone())
+                .map_err(|never| match never {})
+                .boxed(),
             Sent::Streamed(parts) => {
                 let frames = parts.clone().into_iter().map(|part| Ok(Frame::data(part)));
                 StreamBody::new(stream::iter(frames)).boxed()
@@ -188,7 +230,11 @@ impl Target {
         let host = url.authority().context("a URL without a host")?.as_str();
         let headers = request.headers_mut();
         headers.insert(HOST, HeaderValue::try_from(host)?);
-        if let Some(authorization) = self.authorization.as_ref().filter(|_| url.authority() == self.base.authority()) {
+        if let Some(authorization) = self
+            .authorization
+            .as_ref()
+            .filter(|_| url.authority() == self.base.authority())
+        {
             headers.insert(AUTHORIZATION, authorization.clone());
         }
         // A POST or PUT without a body says so.
@@ -210,41 +256,72 @@ impl Target {
         };
         let Some(proxy) = &self.proxy else {
             let stream = tcp(url).await?;
-            return Ok((if secure { self.secure(stream, url).await? } else { Box::new(stream) }, false));
+            return Ok((
+                if secure {
+                    self.secure(stream, url).await?
+                } else {
+                    Box::new(stream)
+                },
+                false,
+            ));
         };
         let mut stream = tcp(proxy).await?;
         if !secure {
             return Ok((Box::new(stream), true));
         }
         let to = format!("{}:{}", url.host().unwrap_or_default(), port(url));
-        stream.write_all(format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes()).await?;
+        stream
+            .write_all(format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes())
+            .await?;
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
-            ensure!(head.len() < CONNECT_HEAD_BYTES_MAX, "the answer to CONNECT does not end");
+            ensure!(
+                head.len() < CONNECT_HEAD_BYTES_MAX,
+                "the answer to CONNECT does not end"
+            );
             // Byte by byte: what follows the head belongs to somebody else.
             head.push(stream.read_u8().await?);
         }
         let head = String::from_utf8_lossy(&head);
-        ensure!(head.split(' ').nth(1) == Some("200"), "CONNECT {to} was answered {head:?}");
+        ensure!(
+            head.split(' ').nth(1) == Some("200"),
+            "CONNECT {to} was answered {head:?}"
+        );
         Ok((self.secure(stream, url).await?, false))
     }
 
     async fn secure(&self, stream: TcpStream, url: &Uri) -> Result<Box<dyn Io>> {
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let host = url
+            .host()
+            .unwrap_or_default()
+            .trim_matches(['[', ']'])
+            .to_owned();
         let name = ServerName::try_from(host)?;
-        Ok(Box::new(TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream).await?))
+        Ok(Box::new(
+            TlsConnector::from(Arc::clone(&self.tls))
+                .connect(name, stream)
+                .await?,
+        ))
     }
 }
 
 async fn tcp(url: &Uri) -> Result<TcpStream> {
-    let host = url.host().context("a URL without a host")?.trim_matches(['[', ']']);
+    let host = url
+        .host()
+        .context("a URL without a host")?
+        .trim_matches(['[', ']']);
     let stream = TcpStream::connect((host, port(url))).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
 fn port(url: &Uri) -> u16 {
-    url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 })
+    url.port_u16()
+        .unwrap_or(if url.scheme_str() == Some("https") {
+            443
+        } else {
+            80
+        })
 }
 
 /// Another path of the same host.

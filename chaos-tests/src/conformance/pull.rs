@@ -12,7 +12,8 @@ pub(super) const ACCEPTED: &str = "application/vnd.oci.image.manifest.v1+json, a
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 
 /// A digest that nothing has.
-pub(super) const NOTHING: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";
+pub(super) const NOTHING: &str =
+    "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
 /// Where the second of an agent's pieces begins.
 const PIECE_BYTES: usize = 256 << 10;
@@ -58,7 +59,10 @@ pub(super) async fn manifest_unknown(talk: &mut Talk) -> Result<(), Flaw> {
 
 pub(super) async fn repository_unknown(talk: &mut Talk) -> Result<(), Flaw> {
     let path = "/v2/conformance/no-such-repository/manifests/latest";
-    for reply in [talk.get(path, &[("accept", ACCEPTED)]).await?, talk.head(path, &[("accept", ACCEPTED)]).await?] {
+    for reply in [
+        talk.get(path, &[("accept", ACCEPTED)]).await?,
+        talk.head(path, &[("accept", ACCEPTED)]).await?,
+    ] {
         // Who may not see a repository need not hear whether there is one.
         reply.expect(&[404, 401, 403])?;
         reply.refuses(&["MANIFEST_UNKNOWN", "NAME_UNKNOWN", "UNAUTHORIZED", "DENIED"])?;
@@ -73,7 +77,10 @@ pub(super) async fn blob_unknown(talk: &mut Talk) -> Result<(), Flaw> {
 }
 
 pub(super) async fn blob_elsewhere(talk: &mut Talk) -> Result<(), Flaw> {
-    let path = format!("/v2/conformance/no-such-repository/blobs/{}", talk.session.layer.digest);
+    let path = format!(
+        "/v2/conformance/no-such-repository/blobs/{}",
+        talk.session.layer.digest
+    );
     for reply in [talk.get(&path, &[]).await?, talk.head(&path, &[]).await?] {
         reply.expect(&[404, 401, 403])?;
         reply.refuses(&["BLOB_UNKNOWN", "NAME_UNKNOWN", "UNAUTHORIZED", "DENIED"])?;
@@ -85,7 +92,9 @@ async fn absent(talk: &mut Talk, path: &str, codes: &[&str]) -> Result<(), Flaw>
     let got = talk.get(path, &[("accept", ACCEPTED)]).await?;
     got.expect(&[404])?;
     got.refuses(codes)?;
-    talk.head(path, &[("accept", ACCEPTED)]).await?.expect(&[404])
+    talk.head(path, &[("accept", ACCEPTED)])
+        .await?
+        .expect(&[404])
 }
 
 pub(super) async fn digest_malformed(talk: &mut Talk) -> Result<(), Flaw> {
@@ -126,7 +135,9 @@ pub(super) async fn blob_on_condition(talk: &mut Talk) -> Result<(), Flaw> {
     let Some(tag) = head.header("etag") else {
         return Err(Flaw::Unsupported("blobs have no ETag".to_owned()));
     };
-    talk.get(&path, &[("if-none-match", tag)]).await?.supported(&[304])?;
+    talk.get(&path, &[("if-none-match", tag)])
+        .await?
+        .supported(&[304])?;
     let got = talk.get(&path, &[("if-none-match", "\"another\"")]).await?;
     got.expect(&[200])?;
     got.holds(&layer.bytes)
@@ -143,7 +154,11 @@ pub(super) async fn first_bytes(talk: &mut Talk) -> Result<(), Flaw> {
 /// Over the edge of a piece, where the blob has more than one.
 pub(super) async fn middle_bytes(talk: &mut Talk) -> Result<(), Flaw> {
     let length = talk.session.layer.bytes.len();
-    let first = if length > 2 * PIECE_BYTES { PIECE_BYTES - 50 } else { length / 3 };
+    let first = if length > 2 * PIECE_BYTES {
+        PIECE_BYTES - 50
+    } else {
+        length / 3
+    };
     let end = (first + 100).min(length);
     one_part(talk, &format!("bytes={first}-{}", end - 1), first, end).await
 }
@@ -160,11 +175,18 @@ pub(super) async fn suffix(talk: &mut Talk) -> Result<(), Flaw> {
 
 pub(super) async fn past_the_end(talk: &mut Talk) -> Result<(), Flaw> {
     let length = talk.session.layer.bytes.len();
-    one_part(talk, &format!("bytes={}-{}", length - 10, length + 10), length - 10, length).await
+    one_part(
+        talk,
+        &format!("bytes={}-{}", length - 10, length + 10),
+        length - 10,
+        length,
+    )
+    .await
 }
 
 async fn asked_range(talk: &mut Talk, range: &str) -> Result<Reply, Flaw> {
-    talk.get(&talk.blob(&talk.session.layer.digest), &[("range", range)]).await
+    talk.get(&talk.blob(&talk.session.layer.digest), &[("range", range)])
+        .await
 }
 
 /// A registry may ignore ranges and give the whole, but it may not give anything else.
@@ -176,14 +198,21 @@ async fn one_part(talk: &mut Talk, range: &str, first: usize, end: usize) -> Res
         return Err(Flaw::Unsupported("ranges are ignored".to_owned()));
     }
     got.expect(&[206])?;
-    got.says("content-range", &format!("bytes {first}-{}/{}", end - 1, layer.bytes.len()))?;
+    got.says(
+        "content-range",
+        &format!("bytes {first}-{}/{}", end - 1, layer.bytes.len()),
+    )?;
     got.says_if_any("content-length", &(end - first).to_string())?;
     got.holds(&layer.bytes.slice(first..end))
 }
 
 pub(super) async fn unsatisfiable(talk: &mut Talk) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
-    let got = asked_range(talk, &format!("bytes={}-{}", layer.bytes.len(), layer.bytes.len() + 10)).await?;
+    let got = asked_range(
+        talk,
+        &format!("bytes={}-{}", layer.bytes.len(), layer.bytes.len() + 10),
+    )
+    .await?;
     if got.status == StatusCode::OK {
         got.holds(&layer.bytes)?;
         return Err(Flaw::Unsupported("ranges are ignored".to_owned()));
@@ -224,11 +253,22 @@ pub(super) async fn malformed_range(talk: &mut Talk) -> Result<(), Flaw> {
 }
 
 async fn listed_tags(talk: &mut Talk, query: &str) -> Result<Vec<String>, Flaw> {
-    let got = talk.get(&format!("/v2/{}/tags/list{query}", talk.session.repository), &[]).await?;
+    let got = talk
+        .get(
+            &format!("/v2/{}/tags/list{query}", talk.session.repository),
+            &[],
+        )
+        .await?;
     got.expect(&[200])?;
     let list: Value = serde_json::from_slice(&got.body).unwrap_or_default();
-    ensure(list["name"] == talk.session.repository.as_str(), || format!("the list is of {}", list["name"]))?;
-    let tags = list["tags"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    ensure(list["name"] == talk.session.repository.as_str(), || {
+        format!("the list is of {}", list["name"])
+    })?;
+    let tags = list["tags"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str);
     Ok(tags.map(str::to_owned).collect())
 }
 
@@ -243,7 +283,9 @@ pub(super) async fn some_tags(talk: &mut Talk) -> Result<(), Flaw> {
     if some.len() > 1 {
         return Err(Flaw::Unsupported("n is ignored".to_owned()));
     }
-    let Some(last) = some.first() else { return Err(Flaw::Violates("no tag at all".to_owned())) };
+    let Some(last) = some.first() else {
+        return Err(Flaw::Violates("no tag at all".to_owned()));
+    };
     let rest = listed_tags(talk, &format!("?n=1000&last={last}")).await?;
     if rest.contains(last) {
         return Err(Flaw::Unsupported("last is ignored".to_owned()));
@@ -252,47 +294,69 @@ pub(super) async fn some_tags(talk: &mut Talk) -> Result<(), Flaw> {
 }
 
 pub(super) async fn tags_of_nothing(talk: &mut Talk) -> Result<(), Flaw> {
-    let got = talk.get("/v2/conformance/no-such-repository/tags/list", &[]).await?;
+    let got = talk
+        .get("/v2/conformance/no-such-repository/tags/list", &[])
+        .await?;
     got.expect(&[404, 401, 403])?;
     got.refuses(&["NAME_UNKNOWN", "UNAUTHORIZED", "DENIED"])
 }
 
 pub(super) async fn referrers(talk: &mut Talk) -> Result<(), Flaw> {
-    let (repository, image) = (talk.session.repository.clone(), talk.session.image.digest.clone());
+    let (repository, image) = (
+        talk.session.repository.clone(),
+        talk.session.image.digest.clone(),
+    );
     let path = format!("/v2/{repository}/referrers/{image}");
     let got = talk.get(&path, &[]).await?;
     got.supported(&[200])?;
     let listed = referring(&got)?;
     if let Ok(made) = talk.made() {
-        ensure(listed.contains(&made.artifact.digest), || format!("the artifact is not in {listed:?}"))?;
+        ensure(listed.contains(&made.artifact.digest), || {
+            format!("the artifact is not in {listed:?}")
+        })?;
     }
     for (kind, some) in [(ARTIFACT, true), ("application/vnd.example.nothing", false)] {
-        let got = talk.get(&format!("{path}?artifactType={kind}"), &[]).await?;
+        let got = talk
+            .get(&format!("{path}?artifactType={kind}"), &[])
+            .await?;
         got.expect(&[200])?;
         let filtered = referring(&got)?;
         if got.header("oci-filters-applied").is_some() && talk.made().is_ok() {
-            ensure(filtered.is_empty() != some, || format!("{kind}: {filtered:?}"))?;
+            ensure(filtered.is_empty() != some, || {
+                format!("{kind}: {filtered:?}")
+            })?;
         }
     }
     // What nothing refers to has an empty list.
-    let got = talk.get(&format!("/v2/{repository}/referrers/{NOTHING}"), &[]).await?;
+    let got = talk
+        .get(&format!("/v2/{repository}/referrers/{NOTHING}"), &[])
+        .await?;
     got.expect(&[200])?;
-    ensure(referring(&got)?.is_empty(), || "something refers to nothing".to_owned())
+    ensure(referring(&got)?.is_empty(), || {
+        "something refers to nothing".to_owned()
+    })
 }
 
 fn referring(reply: &Reply) -> Result<Vec<String>, Flaw> {
     reply.says("content-type", INDEX)?;
     let index: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
-    ensure(index["mediaType"] == INDEX, || "the list is no index".to_owned())?;
+    ensure(index["mediaType"] == INDEX, || {
+        "the list is no index".to_owned()
+    })?;
     let entries = index["manifests"].as_array().into_iter().flatten();
-    Ok(entries.filter_map(|entry| entry["digest"].as_str()).map(str::to_owned).collect())
+    Ok(entries
+        .filter_map(|entry| entry["digest"].as_str())
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Every platform's image of an index, by the digest that the index names.
 pub(super) async fn images_of_an_index(talk: &mut Talk) -> Result<(), Flaw> {
     let made = talk.made()?;
     for image in [&made.image, &made.other_image] {
-        let got = talk.get(&talk.manifest(&image.digest), &[("accept", IMAGE)]).await?;
+        let got = talk
+            .get(&talk.manifest(&image.digest), &[("accept", IMAGE)])
+            .await?;
         got.expect(&[200])?;
         got.holds(&image.bytes)?;
     }

@@ -25,7 +25,10 @@ fn location(reply: &Reply) -> Result<String, Flaw> {
 
 /// The URL that ends an upload.
 fn end(location: &str, digest: &str) -> String {
-    format!("{location}{}digest={digest}", if location.contains('?') { '&' } else { '?' })
+    format!(
+        "{location}{}digest={digest}",
+        if location.contains('?') { '&' } else { '?' }
+    )
 }
 
 async fn begin(talk: &mut Talk) -> Result<String, Flaw> {
@@ -37,13 +40,28 @@ async fn begin(talk: &mut Talk) -> Result<String, Flaw> {
 
 async fn patch(talk: &mut Talk, to: &str, part: Bytes, first: usize) -> Result<Reply, Flaw> {
     let mut headers = typed(BLOB);
-    headers.push(("content-range", format!("{first}-{}", first + part.len() - 1)));
-    talk.send(Ask { method: Method::PATCH, to: to.to_owned(), headers, body: Sent::Whole(part) }).await
+    headers.push((
+        "content-range",
+        format!("{first}-{}", first + part.len() - 1),
+    ));
+    talk.send(Ask {
+        method: Method::PATCH,
+        to: to.to_owned(),
+        headers,
+        body: Sent::Whole(part),
+    })
+    .await
 }
 
 async fn put(talk: &mut Talk, to: String, media_type: &str, bytes: &Bytes) -> Result<Reply, Flaw> {
     let body = Sent::Whole(bytes.clone());
-    talk.send(Ask { method: Method::PUT, to, headers: typed(media_type), body }).await
+    talk.send(Ask {
+        method: Method::PUT,
+        to,
+        headers: typed(media_type),
+        body,
+    })
+    .await
 }
 
 /// Ends an upload without further bytes.
@@ -82,9 +100,20 @@ pub(super) async fn post_and_put(talk: &mut Talk) -> Result<(), Flaw> {
 /// One request, or, where the registry takes that for the beginning of an upload, two.
 pub(super) async fn post_with_digest(talk: &mut Talk) -> Result<(), Flaw> {
     let content = talk.make("posted blob");
-    let to = format!("{}?digest={}", uploads(&talk.session.repository), content.digest);
+    let to = format!(
+        "{}?digest={}",
+        uploads(&talk.session.repository),
+        content.digest
+    );
     let body = Sent::Whole(content.bytes.clone());
-    let posted = talk.send(Ask { method: Method::POST, to, headers: typed(BLOB), body }).await?;
+    let posted = talk
+        .send(Ask {
+            method: Method::POST,
+            to,
+            headers: typed(BLOB),
+            body,
+        })
+        .await?;
     posted.expect(&[201, 202])?;
     if posted.status == 202 {
         let to = end(&location(&posted)?, &content.digest);
@@ -109,7 +138,15 @@ pub(super) async fn chunks(talk: &mut Talk) -> Result<(), Flaw> {
         to = location(&status)?;
     }
     // The last chunk may come with the end.
-    created(&put(talk, end(&to, &content.digest), BLOB, &content.bytes.slice(first..)).await?)?;
+    created(
+        &put(
+            talk,
+            end(&to, &content.digest),
+            BLOB,
+            &content.bytes.slice(first..),
+        )
+        .await?,
+    )?;
     is_there(talk, &content).await
 }
 
@@ -122,7 +159,15 @@ pub(super) async fn chunk_out_of_order(talk: &mut Talk) -> Result<(), Flaw> {
     let patched = patch(talk, &to, content.bytes.slice(..500), 0).await?;
     patched.expect(&[202])?;
     let to = location(&patched)?;
-    created(&put(talk, end(&to, &content.digest), BLOB, &content.bytes.slice(500..)).await?)?;
+    created(
+        &put(
+            talk,
+            end(&to, &content.digest),
+            BLOB,
+            &content.bytes.slice(500..),
+        )
+        .await?,
+    )?;
     is_there(talk, &content).await
 }
 
@@ -130,7 +175,14 @@ pub(super) async fn streamed(talk: &mut Talk) -> Result<(), Flaw> {
     let content = talk.make("streamed blob");
     let to = begin(talk).await?;
     let body = Sent::Streamed(vec![content.bytes.slice(..300), content.bytes.slice(300..)]);
-    let patched = talk.send(Ask { method: Method::PATCH, to, headers: typed(BLOB), body }).await?;
+    let patched = talk
+        .send(Ask {
+            method: Method::PATCH,
+            to,
+            headers: typed(BLOB),
+            body,
+        })
+        .await?;
     patched.expect(&[202])?;
     let to = end(&location(&patched)?, &content.digest);
     put_nothing(talk, to).await?;
@@ -143,7 +195,9 @@ pub(super) async fn wrong_digest(talk: &mut Talk) -> Result<(), Flaw> {
     let refused = put(talk, end(&to, &other.digest), BLOB, &content.bytes).await?;
     refused.expect(&[400])?;
     refused.refuses(&["DIGEST_INVALID"])?;
-    talk.head(&talk.blob(&other.digest), &[]).await?.expect(&[404])
+    talk.head(&talk.blob(&other.digest), &[])
+        .await?
+        .expect(&[404])
 }
 
 pub(super) async fn empty_blob(talk: &mut Talk) -> Result<(), Flaw> {
@@ -175,11 +229,29 @@ pub(super) async fn mount(talk: &mut Talk) -> Result<(), Flaw> {
     let (repository, other) = (talk.session.repository.clone(), talk.session.other.clone());
     let begun = talk.ask(Method::POST, uploads(&other)).await?;
     begun.expect(&[202])?;
-    created(&put(talk, end(&location(&begun)?, &content.digest), BLOB, &content.bytes).await?)?;
+    created(
+        &put(
+            talk,
+            end(&location(&begun)?, &content.digest),
+            BLOB,
+            &content.bytes,
+        )
+        .await?,
+    )?;
     // What is in another repository is not in this one. Not with GET: a no is kept for some seconds.
-    talk.head(&talk.blob(&content.digest), &[]).await?.expect(&[404])?;
-    let mounted =
-        talk.ask(Method::POST, format!("{}?mount={}&from={other}", uploads(&repository), content.digest)).await?;
+    talk.head(&talk.blob(&content.digest), &[])
+        .await?
+        .expect(&[404])?;
+    let mounted = talk
+        .ask(
+            Method::POST,
+            format!(
+                "{}?mount={}&from={other}",
+                uploads(&repository),
+                content.digest
+            ),
+        )
+        .await?;
     mounted.expect(&[201, 202])?;
     mounted.supported(&[201])?;
     location(&mounted)?;
@@ -189,7 +261,12 @@ pub(super) async fn mount(talk: &mut Talk) -> Result<(), Flaw> {
 /// What is not there cannot be mounted: an ordinary upload begins.
 pub(super) async fn mount_of_nothing(talk: &mut Talk) -> Result<(), Flaw> {
     let (repository, other) = (talk.session.repository.clone(), talk.session.other.clone());
-    let begun = talk.ask(Method::POST, format!("{}?mount={NOTHING}&from={other}", uploads(&repository))).await?;
+    let begun = talk
+        .ask(
+            Method::POST,
+            format!("{}?mount={NOTHING}&from={other}", uploads(&repository)),
+        )
+        .await?;
     begun.expect(&[202])?;
     location(&begun).map(drop)
 }
@@ -209,14 +286,18 @@ async fn push_manifest(talk: &mut Talk, reference: &str, content: &Content) -> R
 pub(super) async fn image(talk: &mut Talk) -> Result<(), Flaw> {
     let (made, tag) = (talk.made()?, talk.session.tag.clone());
     push_manifest(talk, &tag, &made.image).await?;
-    push_manifest(talk, &made.other_image.digest, &made.other_image).await.map(drop)
+    push_manifest(talk, &made.other_image.digest, &made.other_image)
+        .await
+        .map(drop)
 }
 
 pub(super) async fn index(talk: &mut Talk) -> Result<(), Flaw> {
     let made = talk.made()?;
     push_manifest(talk, "index", &made.index).await?;
     for reference in ["index", &made.index.digest] {
-        let got = talk.get(&talk.manifest(reference), &[("accept", INDEX)]).await?;
+        let got = talk
+            .get(&talk.manifest(reference), &[("accept", INDEX)])
+            .await?;
         got.expect(&[200])?;
         got.says("content-type", INDEX)?;
         got.holds(&made.index.bytes)?;
@@ -227,11 +308,15 @@ pub(super) async fn index(talk: &mut Talk) -> Result<(), Flaw> {
 pub(super) async fn artifact(talk: &mut Talk) -> Result<(), Flaw> {
     let made = talk.made()?;
     let put = push_manifest(talk, &made.artifact.digest, &made.artifact).await?;
-    let got = talk.get(&talk.manifest(&made.artifact.digest), &[("accept", IMAGE)]).await?;
+    let got = talk
+        .get(&talk.manifest(&made.artifact.digest), &[("accept", IMAGE)])
+        .await?;
     got.expect(&[200])?;
     got.holds(&made.artifact.bytes)?;
     if put.header("oci-subject").is_none() {
-        return Err(Flaw::Unsupported("the registry does not look at subjects".to_owned()));
+        return Err(Flaw::Unsupported(
+            "the registry does not look at subjects".to_owned(),
+        ));
     }
     put.says("oci-subject", &made.image.digest)
 }
@@ -272,7 +357,11 @@ pub(super) async fn foreign_layer(talk: &mut Talk) -> Result<(), Flaw> {
 fn listing(layer: &Content, url: Option<&str>) -> Content {
     let config = Content::new("", CONFIG, "{}");
     let mut entry = layer.descriptor();
-    let kind = if url.is_some() { "application/vnd.oci.image.layer.nondistributable.v1.tar" } else { LAYER };
+    let kind = if url.is_some() {
+        "application/vnd.oci.image.layer.nondistributable.v1.tar"
+    } else {
+        LAYER
+    };
     entry["mediaType"] = json!(kind);
     if let Some(url) = url {
         entry["urls"] = json!([url]);
@@ -287,16 +376,24 @@ pub(super) async fn delete_tag(talk: &mut Talk) -> Result<(), Flaw> {
     let made = talk.made()?;
     push_manifest(talk, "doomed", &made.other_image).await?;
     let path = talk.manifest("doomed");
-    talk.ask(Method::DELETE, path.clone()).await?.supported(&[202])?;
+    talk.ask(Method::DELETE, path.clone())
+        .await?
+        .supported(&[202])?;
     talk.get(&path, &[("accept", IMAGE)]).await?.expect(&[404])
 }
 
 pub(super) async fn delete_manifest(talk: &mut Talk) -> Result<(), Flaw> {
     let made = talk.made()?;
     let path = talk.manifest(&made.artifact.digest);
-    talk.head(&path, &[("accept", IMAGE)]).await?.expect(&[200])?;
-    talk.ask(Method::DELETE, path.clone()).await?.supported(&[202])?;
-    talk.head(&path, &[("accept", IMAGE)]).await?.expect(&[404])?;
+    talk.head(&path, &[("accept", IMAGE)])
+        .await?
+        .expect(&[200])?;
+    talk.ask(Method::DELETE, path.clone())
+        .await?
+        .supported(&[202])?;
+    talk.head(&path, &[("accept", IMAGE)])
+        .await?
+        .expect(&[404])?;
     let got = talk.get(&path, &[("accept", IMAGE)]).await?;
     got.expect(&[404])?;
     got.refuses(&["MANIFEST_UNKNOWN"])
@@ -306,8 +403,12 @@ pub(super) async fn delete_blob(talk: &mut Talk) -> Result<(), Flaw> {
     let content = talk.make("deleted blob");
     push(talk, &content).await?;
     let path = talk.blob(&content.digest);
-    talk.ask(Method::DELETE, path.clone()).await?.supported(&[202])?;
+    talk.ask(Method::DELETE, path.clone())
+        .await?
+        .supported(&[202])?;
     let got = talk.get(&path, &[]).await?;
-    ensure(got.status == 404, || format!("a deleted blob is answered {}", got.status))?;
+    ensure(got.status == 404, || {
+        format!("a deleted blob is answered {}", got.status)
+    })?;
     got.refuses(&["BLOB_UNKNOWN"])
 }

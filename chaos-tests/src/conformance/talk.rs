@@ -34,7 +34,12 @@ const TOLD: [&str; 14] = [
 ];
 
 /// Headers of a refusal that clients go by.
-const TOLD_OF_REFUSALS: [&str; 4] = ["content-range", "content-type", "retry-after", "www-authenticate"];
+const TOLD_OF_REFUSALS: [&str; 4] = [
+    "content-range",
+    "content-type",
+    "retry-after",
+    "www-authenticate",
+];
 
 /// What was asked and answered, in names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +99,12 @@ pub(super) struct Talk {
 
 impl Talk {
     pub(super) fn new(session: Arc<Session>) -> Self {
-        Self { session, known: Vec::new(), uploads: Vec::new(), answers: Vec::new() }
+        Self {
+            session,
+            known: Vec::new(),
+            uploads: Vec::new(),
+            answers: Vec::new(),
+        }
     }
 
     /// Makes content that only this case knows.
@@ -110,7 +120,10 @@ impl Talk {
 
     /// The image and artifact that this run pushes.
     pub(super) fn made(&self) -> Result<Made, Flaw> {
-        self.session.made.clone().ok_or_else(|| Flaw::Unsupported("nothing is pushed in this run".to_owned()))
+        self.session
+            .made
+            .clone()
+            .ok_or_else(|| Flaw::Unsupported("nothing is pushed in this run".to_owned()))
     }
 
     pub(super) fn blob(&self, digest: &str) -> String {
@@ -121,24 +134,54 @@ impl Talk {
         format!("/v2/{}/manifests/{reference}", self.session.repository)
     }
 
-    pub(super) async fn get(&mut self, path: &str, headers: &[(&'static str, &str)]) -> Result<Reply, Flaw> {
+    pub(super) async fn get(
+        &mut self,
+        path: &str,
+        headers: &[(&'static str, &str)],
+    ) -> Result<Reply, Flaw> {
         self.read(Method::GET, path, headers).await
     }
 
-    pub(super) async fn head(&mut self, path: &str, headers: &[(&'static str, &str)]) -> Result<Reply, Flaw> {
+    pub(super) async fn head(
+        &mut self,
+        path: &str,
+        headers: &[(&'static str, &str)],
+    ) -> Result<Reply, Flaw> {
         let reply = self.read(Method::HEAD, path, headers).await?;
-        ensure(reply.body.is_empty(), || "HEAD was answered with a body".to_owned())?;
+        ensure(reply.body.is_empty(), || {
+            "HEAD was answered with a body".to_owned()
+        })?;
         Ok(reply)
     }
 
-    async fn read(&mut self, method: Method, path: &str, headers: &[(&'static str, &str)]) -> Result<Reply, Flaw> {
-        let headers = headers.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-        self.send(Ask { method, to: path.to_owned(), headers, body: Sent::Nothing }).await
+    async fn read(
+        &mut self,
+        method: Method,
+        path: &str,
+        headers: &[(&'static str, &str)],
+    ) -> Result<Reply, Flaw> {
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (*name, (*value).to_owned()))
+            .collect();
+        self.send(Ask {
+            method,
+            to: path.to_owned(),
+            headers,
+            body: Sent::Nothing,
+        })
+        .await
     }
 
     /// Asks without a body, where that is not to read.
     pub(super) async fn ask(&mut self, method: Method, to: String) -> Result<Reply, Flaw> {
-        self.send(Ask { method, to, headers: Vec::new(), body: Sent::Nothing }).await
+        self.send(Ask {
+            method,
+            to,
+            headers: Vec::new(),
+            body: Sent::Nothing,
+        })
+        .await
     }
 
     /// Sends a request and writes down what came.
@@ -146,7 +189,9 @@ impl Talk {
         let reply = self.session.target.send(&ask).await?;
         let location = reply.header("location").map(str::to_owned);
         // The answers that say where an upload goes on.
-        let upload = matches!(reply.status.as_u16(), 202 | 204).then_some(location).flatten();
+        let upload = matches!(reply.status.as_u16(), 202 | 204)
+            .then_some(location)
+            .flatten();
         self.uploads.extend(upload);
         let answer = self.told(&ask, &reply);
         self.answers.push(answer);
@@ -160,9 +205,17 @@ impl Talk {
     }
 
     fn told(&self, ask: &Ask, reply: &Reply) -> Answer {
-        let path = if self.is_upload(&ask.to) { "<upload>".to_owned() } else { self.named(&ask.to) };
+        let path = if self.is_upload(&ask.to) {
+            "<upload>".to_owned()
+        } else {
+            self.named(&ask.to)
+        };
         let mut asked = format!("{} {path}", ask.method);
-        for (name, value) in ask.headers.iter().filter(|(name, _)| matches!(*name, "range" | "content-range")) {
+        for (name, value) in ask
+            .headers
+            .iter()
+            .filter(|(name, _)| matches!(*name, "range" | "content-range"))
+        {
             asked += &format!(" {name}: {value}");
         }
         let names: &[&str] = match reply.status {
@@ -171,12 +224,21 @@ impl Talk {
             status if status.is_client_error() || status.is_server_error() => &TOLD_OF_REFUSALS,
             _ => &TOLD,
         };
-        let said = names.iter().filter_map(|name| Some(((*name).to_owned(), self.header(reply, name)?)));
-        Answer { asked, status: reply.status.as_u16(), headers: said.collect(), body: self.body(&ask.method, reply) }
+        let said = names
+            .iter()
+            .filter_map(|name| Some(((*name).to_owned(), self.header(reply, name)?)));
+        Answer {
+            asked,
+            status: reply.status.as_u16(),
+            headers: said.collect(),
+            body: self.body(&ask.method, reply),
+        }
     }
 
     fn is_upload(&self, to: &str) -> bool {
-        self.uploads.iter().any(|upload| to.starts_with(upload.as_str()))
+        self.uploads
+            .iter()
+            .any(|upload| to.starts_with(upload.as_str()))
     }
 
     fn header(&self, reply: &Reply, name: &str) -> Option<String> {
@@ -204,11 +266,16 @@ impl Talk {
             return format!("cut after {} bytes", bytes.len());
         }
         if !reply.status.is_success() {
-            return reply.error_codes().map_or_else(|| "no error document".to_owned(), |codes| codes.join(" "));
+            return reply
+                .error_codes()
+                .map_or_else(|| "no error document".to_owned(), |codes| codes.join(" "));
         }
         if let Some(boundary) = reply.boundary() {
             let separators = count(bytes, boundary.as_bytes());
-            return format!("{separators} separators, {} bytes", bytes.len() - separators * boundary.len());
+            return format!(
+                "{separators} separators, {} bytes",
+                bytes.len() - separators * boundary.len()
+            );
         }
         if bytes.is_empty() {
             return "empty".to_owned();
@@ -216,7 +283,10 @@ impl Talk {
         if let Some(content) = self.contents().find(|content| content.bytes == *bytes) {
             return content.name.clone();
         }
-        if let Some((content, first)) = self.contents().find_map(|content| Some((content, part(content, reply)?))) {
+        if let Some((content, first)) = self
+            .contents()
+            .find_map(|content| Some((content, part(content, reply)?)))
+        {
             return format!("{}[{first}..{}]", content.name, first + bytes.len());
         }
         match serde_json::from_slice::<Value>(bytes) {
@@ -227,7 +297,8 @@ impl Talk {
 
     fn contents(&self) -> impl Iterator<Item = &Content> {
         let made = self.session.made.iter().flat_map(Made::all);
-        made.chain([&self.session.image, &self.session.layer]).chain(&self.known)
+        made.chain([&self.session.image, &self.session.layer])
+            .chain(&self.known)
     }
 
     fn named(&self, text: &str) -> String {
@@ -236,10 +307,15 @@ impl Talk {
             text = text.replace(&content.digest, &format!("<{}>", content.name));
             // docker-registry calls a blob that was pushed by its SHA-512 by its SHA-256.
             if content.digest.starts_with("sha512:") {
-                text = text.replace(&sha256(&content.bytes), &format!("<{}, by SHA-256>", content.name));
+                text = text.replace(
+                    &sha256(&content.bytes),
+                    &format!("<{}, by SHA-256>", content.name),
+                );
             }
         }
-        text = text.replace(&self.session.other, "<other>").replace(&self.session.repository, "<repository>");
+        text = text
+            .replace(&self.session.other, "<other>")
+            .replace(&self.session.repository, "<repository>");
         match self.session.target.base.authority() {
             Some(authority) => text.replace(authority.as_str(), "<registry>"),
             None => text,
@@ -267,7 +343,10 @@ impl Reply {
         if statuses.contains(&self.status.as_u16()) {
             return Ok(());
         }
-        Err(Flaw::Unsupported(format!("answered {}", self.status.as_u16())))
+        Err(Flaw::Unsupported(format!(
+            "answered {}",
+            self.status.as_u16()
+        )))
     }
 
     /// A header with this text, or a violation.
@@ -279,51 +358,78 @@ impl Reply {
 
     /// A header that need not be there, but if it is, with this text.
     pub(super) fn says_if_any(&self, name: &str, expected: &str) -> Result<(), Flaw> {
-        if self.header(name).is_some() { self.says(name, expected) } else { Ok(()) }
+        if self.header(name).is_some() {
+            self.says(name, expected)
+        } else {
+            Ok(())
+        }
     }
 
     /// The whole content, or a violation.
     pub(super) fn holds(&self, expected: &Bytes) -> Result<(), Flaw> {
         ensure(!self.cut && self.body == *expected, || {
             let cut = if self.cut { ", cut" } else { "" };
-            format!("the body is something else: {} bytes instead of {}{cut}", self.body.len(), expected.len())
+            format!(
+                "the body is something else: {} bytes instead of {}{cut}",
+                self.body.len(),
+                expected.len()
+            )
         })
     }
 
     /// A refusal whose document, if there is one in JSON, is the specification's with one of these codes.
     pub(super) fn refuses(&self, codes: &[&str]) -> Result<(), Flaw> {
-        let is_json = self.header("content-type").is_some_and(|value| essence(value) == "application/json");
+        let is_json = self
+            .header("content-type")
+            .is_some_and(|value| essence(value) == "application/json");
         if !is_json || self.body.is_empty() {
             return Ok(());
         }
-        let said = self.error_codes().ok_or_else(|| Flaw::Violates("JSON that is no error document".to_owned()))?;
-        ensure(said.iter().any(|code| codes.contains(&code.as_str())), || format!("{said:?} instead of {codes:?}"))
+        let said = self
+            .error_codes()
+            .ok_or_else(|| Flaw::Violates("JSON that is no error document".to_owned()))?;
+        ensure(
+            said.iter().any(|code| codes.contains(&code.as_str())),
+            || format!("{said:?} instead of {codes:?}"),
+        )
     }
 
     /// The codes of the specification's error document.
     fn error_codes(&self) -> Option<Vec<String>> {
         let document: Value = serde_json::from_slice(&self.body).ok()?;
         let errors = document.get("errors")?.as_array()?;
-        errors.iter().map(|error| Some(error.get("code")?.as_str()?.to_owned())).collect()
+        errors
+            .iter()
+            .map(|error| Some(error.get("code")?.as_str()?.to_owned()))
+            .collect()
     }
 
     /// What separates the parts of a multipart body.
     pub(super) fn boundary(&self) -> Option<&str> {
         let value = self.headers.get(CONTENT_TYPE)?.to_str().ok()?;
-        value.strip_prefix("multipart/byteranges;")?.trim().strip_prefix("boundary=")
+        value
+            .strip_prefix("multipart/byteranges;")?
+            .trim()
+            .strip_prefix("boundary=")
     }
 }
 
 /// A violation unless it `holds`.
 pub(super) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result<(), Flaw> {
-    if holds { Ok(()) } else { Err(Flaw::Violates(message())) }
+    if holds {
+        Ok(())
+    } else {
+        Err(Flaw::Violates(message()))
+    }
 }
 
 /// Where in `content` the body is, if it is what its `Content-Range` says.
 fn part(content: &Content, reply: &Reply) -> Option<usize> {
     let range = reply.header("content-range")?.strip_prefix("bytes ")?;
     let first: usize = range.split_once('-')?.0.parse().ok()?;
-    let said = content.bytes.get(first..first.checked_add(reply.body.len())?)?;
+    let said = content
+        .bytes
+        .get(first..first.checked_add(reply.body.len())?)?;
     (reply.body == said).then_some(first)
 }
 
@@ -339,5 +445,12 @@ fn essence(value: &str) -> &str {
 }
 
 fn count(bytes: &[u8], what: &[u8]) -> usize {
-    if what.is_empty() { 0 } else { bytes.windows(what.len()).filter(|window| *window == what).count() }
+    if what.is_empty() {
+        0
+    } else {
+        bytes
+            .windows(what.len())
+            .filter(|window| *window == what)
+            .count()
+    }
 }

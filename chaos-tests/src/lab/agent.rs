@@ -57,10 +57,19 @@ pub(crate) struct Agent {
 
 impl Agent {
     /// Makes a hijack authority and a config file for `host`. Keys of `extra` go on top of what every agent of the lab has.
-    pub(crate) async fn install(world: &World, host: &Host, registry: Route<'_>, extra: &Value) -> Result<Self> {
+    pub(crate) async fn install(
+        world: &World,
+        host: &Host,
+        registry: Route<'_>,
+        extra: &Value,
+    ) -> Result<Self> {
         let dir = world.directory(&format!("{}-agent", host.name))?;
         let darter = world.darter.clone();
-        Run::new(&darter).args(["gen-ca", "--hosts", registry.name, "--out"]).arg(&dir).output().await?;
+        Run::new(&darter)
+            .args(["gen-ca", "--hosts", registry.name, "--out"])
+            .arg(&dir)
+            .output()
+            .await?;
         let (scheme, trust) = match registry.ca {
             Some(ca) => ("https", json!({"ca_file": ca})),
             None => ("http", json!({"insecure_http": true})),
@@ -105,7 +114,12 @@ impl Agent {
     pub(crate) async fn resume(&mut self) -> Result<()> {
         self.launch()?;
         let ready = || async { self.admin("/readyz").output().await.is_ok() };
-        let result = wait_for(&format!("the agent on {}", self.host.name), READY_DEADLINE, ready).await;
+        let result = wait_for(
+            &format!("the agent on {}", self.host.name),
+            READY_DEADLINE,
+            ready,
+        )
+        .await;
         if let Some(daemon) = &mut self.daemon {
             daemon.check()?;
         }
@@ -116,16 +130,23 @@ impl Agent {
     pub(crate) fn launch(&mut self) -> Result<()> {
         ensure!(self.daemon.is_none(), "{} runs already", self.host.name);
         let run = match &self.socket {
-            Some(socket) => {
-                self.host.run("sh").args(["-c", PASS_SOCKET]).arg(&self.darter).stdin(socket.try_clone()?.into())
-            }
+            Some(socket) => self
+                .host
+                .run("sh")
+                .args(["-c", PASS_SOCKET])
+                .arg(&self.darter)
+                .stdin(socket.try_clone()?.into()),
             None => self.host.run(&self.darter),
         };
-        let run = run
-            .args(["agent", "--config"])
-            .arg(&self.config)
-            .env("DARTER_LOG", std::env::var("DARTER_LOG").as_deref().unwrap_or(LOG_LEVEL));
-        self.daemon = Some(Daemon::start(&format!("{}-agent", self.host.name), run, &self.log)?);
+        let run = run.args(["agent", "--config"]).arg(&self.config).env(
+            "DARTER_LOG",
+            std::env::var("DARTER_LOG").as_deref().unwrap_or(LOG_LEVEL),
+        );
+        self.daemon = Some(Daemon::start(
+            &format!("{}-agent", self.host.name),
+            run,
+            &self.log,
+        )?);
         Ok(())
     }
 
@@ -138,18 +159,29 @@ impl Agent {
 
     /// SIGKILL: no leave, no drain.
     pub(crate) async fn kill(&mut self) -> Result<()> {
-        self.daemon.take().context("the agent does not run")?.kill().await
+        self.daemon
+            .take()
+            .context("the agent does not run")?
+            .kill()
+            .await
     }
 
     /// SIGTERM, and waits for the end.
     pub(crate) async fn stop(&mut self) -> Result<()> {
-        self.daemon.take().context("the agent does not run")?.stop().await
+        self.daemon
+            .take()
+            .context("the agent does not run")?
+            .stop()
+            .await
     }
 
     /// Freezes it (SIGSTOP) or lets it go on (SIGCONT).
     pub(crate) fn freeze(&self, frozen: bool) -> Result<()> {
         let signal = if frozen { Signal::STOP } else { Signal::CONT };
-        self.daemon.as_ref().context("the agent does not run")?.signal(signal)
+        self.daemon
+            .as_ref()
+            .context("the agent does not run")?
+            .signal(signal)
     }
 
     /// Whether it was started and not ended by the lab.
@@ -164,14 +196,22 @@ impl Agent {
     /// Whether its gossip socket is open.
     pub(crate) fn gossips(&self) -> Result<bool> {
         // The sockets of the process's network namespace, which is the host's.
-        let sockets = fs::read_to_string(format!("/proc/{}/net/udp", self.pid()?.as_raw_nonzero()))?;
+        let sockets =
+            fs::read_to_string(format!("/proc/{}/net/udp", self.pid()?.as_raw_nonzero()))?;
         let port = format!(":{GOSSIP_PORT:04X}");
-        Ok(sockets.lines().filter_map(|line| line.split_whitespace().nth(1)).any(|local| local.ends_with(&port)))
+        Ok(sockets
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(1))
+            .any(|local| local.ends_with(&port)))
     }
 
     /// How a client on this host goes through the agent.
     pub(crate) fn route(&self) -> Route<'_> {
-        Route { name: &self.registry, ca: Some(&self.ca), proxy: Some(PROXY) }
+        Route {
+            name: &self.registry,
+            ca: Some(&self.ca),
+            proxy: Some(PROXY),
+        }
     }
 
     /// A whole pull through this agent as a mirror, by a client that notices how it is served; see [`super::client`].
@@ -183,18 +223,30 @@ impl Agent {
     pub(crate) fn has_published(&self, digest: &str) -> bool {
         let (algorithm, hex) = digest.split_once(':').unwrap_or_default();
         let shard = hex.get(..2).unwrap_or_default();
-        self.dir.join("cache/blobs").join(algorithm).join(shard).join(hex).is_file()
+        self.dir
+            .join("cache/blobs")
+            .join(algorithm)
+            .join(shard)
+            .join(hex)
+            .is_file()
     }
 
     /// `curl` of a blob from this agent as a mirror, into `file`; it fails unless all of it came.
     pub(crate) fn curl_mirrored(&self, digest: &str, file: &Path) -> Run {
         let url = format!("{PROXY}/v2/lab/image/blobs/{digest}?ns={}", self.registry);
-        self.host.run("curl").args(["-sS", "--fail", "--output"]).arg(file).arg(url)
+        self.host
+            .run("curl")
+            .args(["-sS", "--fail", "--output"])
+            .arg(file)
+            .arg(url)
     }
 
     /// `curl` through this agent as a proxy, as docker does it.
     pub(crate) fn curl_proxied(&self) -> Run {
-        let run = self.host.run("curl").args(["-sS", "--max-time", "60", "--proxy", PROXY, "--cacert"]);
+        let run =
+            self.host
+                .run("curl")
+                .args(["-sS", "--max-time", "60", "--proxy", PROXY, "--cacert"]);
         run.arg(&self.ca)
     }
 
@@ -204,7 +256,10 @@ impl Agent {
 
     /// The hosts of a blob's home and its stand-bys in rank, by this agent's word.
     pub(crate) async fn homes(&self, digest: &str) -> Result<Vec<Ipv4Addr>> {
-        let json = self.admin(&format!("/api/v1/homes?digest={digest}")).output().await?;
+        let json = self
+            .admin(&format!("/api/v1/homes?digest={digest}"))
+            .output()
+            .await?;
         let homes: Vec<SocketAddrV4> = serde_json::from_str(&json)?;
         Ok(homes.into_iter().map(|address| *address.ip()).collect())
     }
@@ -233,7 +288,9 @@ impl Metrics {
         let mut totals = BTreeMap::new();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             // Labels may hold blanks, values do not; timestamps are not used.
-            let Some((series, value)) = line.rsplit_once(' ') else { continue };
+            let Some((series, value)) = line.rsplit_once(' ') else {
+                continue;
+            };
             let name = series.split('{').next().unwrap_or(series);
             *totals.entry(name.to_owned()).or_insert(0.0) += value.parse::<f64>().unwrap_or(0.0);
         }
@@ -288,8 +345,16 @@ mod tests {
 
     #[test]
     fn metrics_are_summed_over_their_labels() {
-        let text = "# HELP x y\n# TYPE x counter\na_total{r=\"b c\"} 3\na_total{r=\"d\"} 4\nb 1\n# EOF\n";
+        let text =
+            "# HELP x y\n# TYPE x counter\na_total{r=\"b c\"} 3\na_total{r=\"d\"} 4\nb 1\n# EOF\n";
         let metrics = Metrics::parse(text);
-        assert_eq!((metrics.total("a_total"), metrics.total("b"), metrics.total("c")), (7, 1, 0));
+        assert_eq!(
+            (
+                metrics.total("a_total"),
+                metrics.total("b"),
+                metrics.total("c")
+            ),
+            (7, 1, 0)
+        );
     }
 }

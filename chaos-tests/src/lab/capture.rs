@@ -28,7 +28,12 @@ impl Capture {
     pub(crate) fn start(host: &Host) -> Result<Self> {
         host.open(|| {
             // Without the link's header, whatever the link.
-            let socket = socket_with(AddressFamily::PACKET, SocketType::DGRAM, SocketFlags::NONBLOCK, Some(eth::ALL))?;
+            let socket = socket_with(
+                AddressFamily::PACKET,
+                SocketType::DGRAM,
+                SocketFlags::NONBLOCK,
+                Some(eth::ALL),
+            )?;
             set_socket_recv_buffer_size_force(&socket, KEPT_BYTES)?;
             Ok(Self(socket))
         })
@@ -39,7 +44,9 @@ impl Capture {
         let (mut packets, mut buffer) = (Vec::new(), vec![0; PACKET_BYTES_MAX]);
         loop {
             match recv(&self.0, &mut buffer[..], RecvFlags::empty()) {
-                Ok((length, _)) if buffer[0] >> 4 == 4 => packets.push(Packet(buffer[..length].to_vec())),
+                Ok((length, _)) if buffer[0] >> 4 == 4 => {
+                    packets.push(Packet(buffer[..length].to_vec()))
+                }
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => return Ok(packets),
                 Err(error) => return Err(error.into()),

@@ -55,55 +55,220 @@ pub(crate) struct Case {
 }
 
 /// Programs that every case needs.
-pub(crate) const TOOLS: [&str; 9] =
-    ["ip", "nsenter", "unshare", "nft", "tc", "curl", "docker-registry", "skopeo", "busybox"];
+pub(crate) const TOOLS: [&str; 9] = [
+    "ip",
+    "nsenter",
+    "unshare",
+    "nft",
+    "tc",
+    "curl",
+    "docker-registry",
+    "skopeo",
+    "busybox",
+];
 
 const DOCKER: &[&str] = &["docker", "dockerd", "containerd", "runc"];
 /// The last three for the packages, and a Debian to install them in.
-const SHIPPED: &[&str] = &["docker", "dockerd", "containerd", "runc", "dpkg-deb", "debootstrap", "chroot"];
+const SHIPPED: &[&str] = &[
+    "docker",
+    "dockerd",
+    "containerd",
+    "runc",
+    "dpkg-deb",
+    "debootstrap",
+    "chroot",
+];
 const CONTAINERD: &[&str] = &["containerd", "ctr", "runc"];
 const CONTAINERS: &[&str] = &["podman", "buildah", "runc"];
 const BOTH: &[&str] = &["docker", "dockerd", "containerd", "ctr", "runc"];
 
 /// What the agent passes, and what is run where no filter names anything.
 pub(crate) const CASES: &[Case] = &[
-    Case { name: "direct", tools: BOTH, run: |world| Box::pin(direct::direct(world)) },
-    Case { name: "docker", tools: DOCKER, run: |world| Box::pin(pulls::docker(world)) },
-    Case { name: "containerd", tools: CONTAINERD, run: |world| Box::pin(pulls::containerd(world)) },
-    Case { name: "mirrors", tools: DOCKER, run: |world| Box::pin(runtimes::registry_mirrors(world)) },
-    Case { name: "configure-docker", tools: DOCKER, run: |world| Box::pin(runtimes::docker(world)) },
-    Case { name: "configure-containerd", tools: CONTAINERD, run: |world| Box::pin(runtimes::containerd(world)) },
-    Case { name: "configure-cri", tools: CONTAINERD, run: |world| Box::pin(cri::cri(world)) },
-    Case { name: "configure-crio", tools: CONTAINERS, run: |world| Box::pin(runtimes::crio(world)) },
-    Case { name: "skopeo", tools: &[], run: |world| Box::pin(pulls::skopeo(world)) },
-    Case { name: "warm", tools: &[], run: |world| Box::pin(pulls::warm(world)) },
-    Case { name: "credentials", tools: &[], run: |world| Box::pin(credentials::credentials(world)) },
-    Case { name: "imported", tools: BOTH, run: |world| Box::pin(imported::imported(world)) },
-    Case { name: "sealed", tools: &[], run: |world| Box::pin(sealed::sealed(world)) },
-    Case { name: "conformance", tools: &[], run: |world| Box::pin(conformance::secure(world)) },
-    Case { name: "conformance-plain", tools: &[], run: |world| Box::pin(conformance::plain(world)) },
-    Case { name: "packages", tools: &["python3"], run: |world| Box::pin(files::packages(world)) },
-    Case { name: "recipe-model", tools: recipes::PYTHON, run: |world| Box::pin(recipes::run(world, "model")) },
-    Case { name: "recipe-python", tools: recipes::PYTHON, run: |world| Box::pin(recipes::run(world, "python")) },
-    Case { name: "recipe-s3", tools: recipes::PYTHON, run: |world| Box::pin(recipes::run(world, "s3")) },
-    Case { name: "recipe-dfget", tools: &["nginx"], run: |world| Box::pin(recipes::run(world, "dfget")) },
-    Case { name: "recipe-apt", tools: &["nginx", "apt-get"], run: |world| Box::pin(recipes::run(world, "apt")) },
-    Case { name: "peer-killed", tools: &[], run: |world| Box::pin(killed::peer_killed(world)) },
-    Case { name: "cut-off-before", tools: &[], run: |world| Box::pin(cut_off::before(world)) },
-    Case { name: "cut-off-during", tools: &[], run: |world| Box::pin(cut_off::during(world)) },
-    Case { name: "leases", tools: &[], run: |world| Box::pin(leases::leases(world)) },
-    Case { name: "calm", tools: &[], run: |world| Box::pin(calm::calm(world)) },
-    Case { name: "slow", tools: &[], run: |world| Box::pin(calm::slow(world)) },
-    Case { name: "dns", tools: &["dnsmasq"], run: |world| Box::pin(dns::dns(world)) },
-    Case { name: "restart", tools: &[], run: |world| Box::pin(restart::restart(world)) },
-    Case { name: "loss-home", tools: &[], run: |world| Box::pin(loss::home(world)) },
-    Case { name: "loss-peers", tools: &[], run: |world| Box::pin(loss::peers(world)) },
-    Case { name: "loss-home-and-standby", tools: &[], run: |world| Box::pin(loss::both(world)) },
-    Case { name: "freeze", tools: &[], run: |world| Box::pin(freeze::freeze(world)) },
-    Case { name: "split", tools: &[], run: |world| Box::pin(split::split(world)) },
-    Case { name: "rolling", tools: &[], run: |world| Box::pin(rolling::rolling(world)) },
-    Case { name: "each-killed", tools: &[], run: |world| Box::pin(rolling::each_killed(world)) },
-    Case { name: "fifty", tools: &[], run: |world| Box::pin(fifty::fifty(world)) },
+    Case {
+        name: "direct",
+        tools: BOTH,
+        run: |world| Box::pin(direct::direct(world)),
+    },
+    Case {
+        name: "docker",
+        tools: DOCKER,
+        run: |world| Box::pin(pulls::docker(world)),
+    },
+    Case {
+        name: "containerd",
+        tools: CONTAINERD,
+        run: |world| Box::pin(pulls::containerd(world)),
+    },
+    Case {
+        name: "mirrors",
+        tools: DOCKER,
+        run: |world| Box::pin(runtimes::registry_mirrors(world)),
+    },
+    Case {
+        name: "configure-docker",
+        tools: DOCKER,
+        run: |world| Box::pin(runtimes::docker(world)),
+    },
+    Case {
+        name: "configure-containerd",
+        tools: CONTAINERD,
+        run: |world| Box::pin(runtimes::containerd(world)),
+    },
+    Case {
+        name: "configure-cri",
+        tools: CONTAINERD,
+        run: |world| Box::pin(cri::cri(world)),
+    },
+    Case {
+        name: "configure-crio",
+        tools: CONTAINERS,
+        run: |world| Box::pin(runtimes::crio(world)),
+    },
+    Case {
+        name: "skopeo",
+        tools: &[],
+        run: |world| Box::pin(pulls::skopeo(world)),
+    },
+    Case {
+        name: "warm",
+        tools: &[],
+        run: |world| Box::pin(pulls::warm(world)),
+    },
+    Case {
+        name: "credentials",
+        tools: &[],
+        run: |world| Box::pin(credentials::credentials(world)),
+    },
+    Case {
+        name: "imported",
+        tools: BOTH,
+        run: |world| Box::pin(imported::imported(world)),
+    },
+    Case {
+        name: "sealed",
+        tools: &[],
+        run: |world| Box::pin(sealed::sealed(world)),
+    },
+    Case {
+        name: "conformance",
+        tools: &[],
+        run: |world| Box::pin(conformance::secure(world)),
+    },
+    Case {
+        name: "conformance-plain",
+        tools: &[],
+        run: |world| Box::pin(conformance::plain(world)),
+    },
+    Case {
+        name: "packages",
+        tools: &["python3"],
+        run: |world| Box::pin(files::packages(world)),
+    },
+    Case {
+        name: "recipe-model",
+        tools: recipes::PYTHON,
+        run: |world| Box::pin(recipes::run(world, "model")),
+    },
+    Case {
+        name: "recipe-python",
+        tools: recipes::PYTHON,
+        run: |world| Box::pin(recipes::run(world, "python")),
+    },
+    Case {
+        name: "recipe-s3",
+        tools: recipes::PYTHON,
+        run: |world| Box::pin(recipes::run(world, "s3")),
+    },
+    Case {
+        name: "recipe-dfget",
+        tools: &["nginx"],
+        run: |world| Box::pin(recipes::run(world, "dfget")),
+    },
+    Case {
+        name: "recipe-apt",
+        tools: &["nginx", "apt-get"],
+        run: |world| Box::pin(recipes::run(world, "apt")),
+    },
+    Case {
+        name: "peer-killed",
+        tools: &[],
+        run: |world| Box::pin(killed::peer_killed(world)),
+    },
+    Case {
+        name: "cut-off-before",
+        tools: &[],
+        run: |world| Box::pin(cut_off::before(world)),
+    },
+    Case {
+        name: "cut-off-during",
+        tools: &[],
+        run: |world| Box::pin(cut_off::during(world)),
+    },
+    Case {
+        name: "leases",
+        tools: &[],
+        run: |world| Box::pin(leases::leases(world)),
+    },
+    Case {
+        name: "calm",
+        tools: &[],
+        run: |world| Box::pin(calm::calm(world)),
+    },
+    Case {
+        name: "slow",
+        tools: &[],
+        run: |world| Box::pin(calm::slow(world)),
+    },
+    Case {
+        name: "dns",
+        tools: &["dnsmasq"],
+        run: |world| Box::pin(dns::dns(world)),
+    },
+    Case {
+        name: "restart",
+        tools: &[],
+        run: |world| Box::pin(restart::restart(world)),
+    },
+    Case {
+        name: "loss-home",
+        tools: &[],
+        run: |world| Box::pin(loss::home(world)),
+    },
+    Case {
+        name: "loss-peers",
+        tools: &[],
+        run: |world| Box::pin(loss::peers(world)),
+    },
+    Case {
+        name: "loss-home-and-standby",
+        tools: &[],
+        run: |world| Box::pin(loss::both(world)),
+    },
+    Case {
+        name: "freeze",
+        tools: &[],
+        run: |world| Box::pin(freeze::freeze(world)),
+    },
+    Case {
+        name: "split",
+        tools: &[],
+        run: |world| Box::pin(split::split(world)),
+    },
+    Case {
+        name: "rolling",
+        tools: &[],
+        run: |world| Box::pin(rolling::rolling(world)),
+    },
+    Case {
+        name: "each-killed",
+        tools: &[],
+        run: |world| Box::pin(rolling::each_killed(world)),
+    },
+    Case {
+        name: "fifty",
+        tools: &[],
+        run: |world| Box::pin(fifty::fifty(world)),
+    },
 ];
 
 /// What is run only where a filter names it: the pulls of fifty agents and the files of ten, which two cores do not carry within
@@ -111,21 +276,89 @@ pub(crate) const CASES: &[Case] = &[
 /// disk that stalls, which takes loop devices; the units, which take a machine on which a second systemd can boot; packages and
 /// image, which take what `cargo xtask package` makes; and what takes the servers of Kubernetes or the toolchain of another language.
 pub(crate) const ON_DEMAND: &[Case] = &[
-    Case { name: "many", tools: &[], run: |world| Box::pin(calm::many(world)) },
-    Case { name: "one-blob", tools: &[], run: |world| Box::pin(calm::one_blob(world)) },
-    Case { name: "dfget", tools: &[], run: |world| Box::pin(files::dfget(world)) },
-    Case { name: "unmeasured", tools: &[], run: |world| Box::pin(files::unmeasured(world)) },
-    Case { name: "recipe-npm", tools: &["nginx", "npm"], run: |world| Box::pin(recipes::run(world, "npm")) },
-    Case { name: "recipe-go", tools: &["nginx", "go"], run: |world| Box::pin(recipes::run(world, "go")) },
-    Case { name: "recipe-conda", tools: &["nginx", "micromamba"], run: |world| Box::pin(recipes::run(world, "conda")) },
-    Case { name: "recipe-maven", tools: &["nginx", "mvn"], run: |world| Box::pin(recipes::run(world, "maven")) },
-    Case { name: "idle", tools: &[], run: |world| Box::pin(idle::idle(world)) },
-    Case { name: "upgrade", tools: BOTH, run: |world| Box::pin(upgrade::upgrade(world)) },
-    Case { name: "disk-stalls", tools: disk::TOOLS, run: |world| Box::pin(disk::stalls(world)) },
-    Case { name: "drops", tools: &[], run: |world| Box::pin(drops::drops(world)) },
-    Case { name: "installed", tools: &["git"], run: |world| Box::pin(installed::installed(world)) },
-    Case { name: "shipped", tools: SHIPPED, run: |world| Box::pin(shipped::shipped(world)) },
-    Case { name: "kubernetes", tools: servers::TOOLS, run: |world| Box::pin(kubernetes::kubernetes(world)) },
-    Case { name: "cluster", tools: node::TOOLS, run: |world| Box::pin(cluster::cluster(world)) },
-    Case { name: "systemd", tools: systemd::TOOLS, run: |world| Box::pin(service::systemd(world)) },
+    Case {
+        name: "many",
+        tools: &[],
+        run: |world| Box::pin(calm::many(world)),
+    },
+    Case {
+        name: "one-blob",
+        tools: &[],
+        run: |world| Box::pin(calm::one_blob(world)),
+    },
+    Case {
+        name: "dfget",
+        tools: &[],
+        run: |world| Box::pin(files::dfget(world)),
+    },
+    Case {
+        name: "unmeasured",
+        tools: &[],
+        run: |world| Box::pin(files::unmeasured(world)),
+    },
+    Case {
+        name: "recipe-npm",
+        tools: &["nginx", "npm"],
+        run: |world| Box::pin(recipes::run(world, "npm")),
+    },
+    Case {
+        name: "recipe-go",
+        tools: &["nginx", "go"],
+        run: |world| Box::pin(recipes::run(world, "go")),
+    },
+    Case {
+        name: "recipe-conda",
+        tools: &["nginx", "micromamba"],
+        run: |world| Box::pin(recipes::run(world, "conda")),
+    },
+    Case {
+        name: "recipe-maven",
+        tools: &["nginx", "mvn"],
+        run: |world| Box::pin(recipes::run(world, "maven")),
+    },
+    Case {
+        name: "idle",
+        tools: &[],
+        run: |world| Box::pin(idle::idle(world)),
+    },
+    Case {
+        name: "upgrade",
+        tools: BOTH,
+        run: |world| Box::pin(upgrade::upgrade(world)),
+    },
+    Case {
+        name: "disk-stalls",
+        tools: disk::TOOLS,
+        run: |world| Box::pin(disk::stalls(world)),
+    },
+    Case {
+        name: "drops",
+        tools: &[],
+        run: |world| Box::pin(drops::drops(world)),
+    },
+    Case {
+        name: "installed",
+        tools: &["git"],
+        run: |world| Box::pin(installed::installed(world)),
+    },
+    Case {
+        name: "shipped",
+        tools: SHIPPED,
+        run: |world| Box::pin(shipped::shipped(world)),
+    },
+    Case {
+        name: "kubernetes",
+        tools: servers::TOOLS,
+        run: |world| Box::pin(kubernetes::kubernetes(world)),
+    },
+    Case {
+        name: "cluster",
+        tools: node::TOOLS,
+        run: |world| Box::pin(cluster::cluster(world)),
+    },
+    Case {
+        name: "systemd",
+        tools: systemd::TOOLS,
+        run: |world| Box::pin(service::systemd(world)),
+    },
 ];

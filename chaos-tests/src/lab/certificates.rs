@@ -25,14 +25,22 @@ impl RegistryCertificates {
         };
         let mut authority = CertificateParams::new(Vec::<String>::new())?;
         authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        authority.distinguished_name.push(DnType::CommonName, "lab registry CA");
+        authority
+            .distinguished_name
+            .push(DnType::CommonName, "lab registry CA");
         authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let authority_key = KeyPair::generate()?;
         let authority_certificate = authority.self_signed(&authority_key)?;
         let issuer = Issuer::new(authority, authority_key);
 
-        let mut leaf = CertificateParams::new(addresses.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>())?;
-        leaf.distinguished_name.push(DnType::CommonName, "lab registry");
+        let mut leaf = CertificateParams::new(
+            addresses
+                .iter()
+                .map(Ipv4Addr::to_string)
+                .collect::<Vec<_>>(),
+        )?;
+        leaf.distinguished_name
+            .push(DnType::CommonName, "lab registry");
         let leaf_key = KeyPair::generate()?;
         let leaf_certificate = leaf.signed_by(&leaf_key, &issuer)?;
 

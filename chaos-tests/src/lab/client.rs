@@ -73,12 +73,21 @@ impl Order {
     /// A whole pull through the local agent, at once.
     pub(crate) fn new(registry: &str, manifest: &str) -> Self {
         let (registry, manifest) = (registry.to_owned(), manifest.to_owned());
-        Self { registry, manifest, direct: false, last_layer_only: false, at: None }
+        Self {
+            registry,
+            manifest,
+            direct: false,
+            last_layer_only: false,
+            at: None,
+        }
     }
 
     /// The client on `host` that does it.
     pub(crate) fn client(&self, host: &Host) -> Result<Run> {
-        Ok(host.run_inside("client")?.arg(serde_json::to_string(self)?).within(PULL_DEADLINE))
+        Ok(host
+            .run_inside("client")?
+            .arg(serde_json::to_string(self)?)
+            .within(PULL_DEADLINE))
     }
 }
 
@@ -91,7 +100,10 @@ impl Pulled {
     /// Checks that all of `image` came.
     pub(crate) fn check(&self, image: &Image) -> Result<()> {
         let got = self.blobs.iter().map(|blob| (&blob.digest, blob.bytes));
-        ensure!(got.eq(image.blobs.iter().map(|blob| (&blob.digest, blob.bytes))), "another image came: {self:?}");
+        ensure!(
+            got.eq(image.blobs.iter().map(|blob| (&blob.digest, blob.bytes))),
+            "another image came: {self:?}"
+        );
         Ok(())
     }
 }
@@ -104,18 +116,33 @@ impl Pulls {
             let image = image.cloned();
             async move {
                 let pulled = Pulled::by(client).await;
-                let checked =
-                    pulled.and_then(|pulled| image.map_or(Ok(()), |image| pulled.check(&image)).map(|()| pulled));
+                let checked = pulled.and_then(|pulled| {
+                    image
+                        .map_or(Ok(()), |image| pulled.check(&image))
+                        .map(|()| pulled)
+                });
                 (node, checked)
             }
         });
-        Ok(Self { running: pulls.collect(), ended, began: Ticks::now()? })
+        Ok(Self {
+            running: pulls.collect(),
+            ended,
+            began: Ticks::now()?,
+        })
     }
 
     /// Waits for the clients of `whose`. An error names every one of them that failed.
     pub(crate) async fn finish(&mut self, whose: impl Fn(usize) -> bool) -> Result<()> {
-        while self.ended.iter().any(|(node, pulled)| pulled.is_none() && whose(*node)) {
-            let (node, pulled) = self.running.join_next().await.context("a client without an end")??;
+        while self
+            .ended
+            .iter()
+            .any(|(node, pulled)| pulled.is_none() && whose(*node))
+        {
+            let (node, pulled) = self
+                .running
+                .join_next()
+                .await
+                .context("a client without an end")??;
             self.ended.insert(node, Some(pulled));
         }
         let of_these = self.ended.iter().filter(|(node, _)| whose(**node));
@@ -133,7 +160,9 @@ impl Pulls {
     /// What the clients of `whose` got that have finished.
     pub(crate) fn finished(&self, whose: impl Fn(usize) -> bool) -> Vec<Pulled> {
         let of_these = self.ended.iter().filter(|(node, _)| whose(**node));
-        of_these.filter_map(|(_, pulled)| pulled.as_ref()?.as_ref().ok().cloned()).collect()
+        of_these
+            .filter_map(|(_, pulled)| pulled.as_ref()?.as_ref().ok().cloned())
+            .collect()
     }
 }
 

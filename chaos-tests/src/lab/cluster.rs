@@ -22,7 +22,11 @@ use super::world::World;
 const CLUSTER_DEADLINE: Duration = Duration::from_secs(30);
 
 /// What agents are told where nobody pulls.
-pub(crate) const NO_REGISTRY: Route<'_> = Route { name: "registry.lab", ca: None, proxy: None };
+pub(crate) const NO_REGISTRY: Route<'_> = Route {
+    name: "registry.lab",
+    ca: None,
+    proxy: None,
+};
 
 /// A number of agents that know each other through the first, in front of one registry.
 #[derive(Debug)]
@@ -33,13 +37,23 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts `count` agents on new hosts `h1`, `h2`, ... and waits until all know all.
-    pub(crate) async fn start(world: &mut World, registry: Route<'_>, count: usize, extra: &Value) -> Result<Self> {
+    pub(crate) async fn start(
+        world: &mut World,
+        registry: Route<'_>,
+        count: usize,
+        extra: &Value,
+    ) -> Result<Self> {
         let hosts = world.hosts(count).await?;
         Self::on(world, &hosts, registry, extra).await
     }
 
     /// Starts an agent on each of these hosts and waits until all know all.
-    pub(crate) async fn on(world: &World, hosts: &[Host], registry: Route<'_>, extra: &Value) -> Result<Self> {
+    pub(crate) async fn on(
+        world: &World,
+        hosts: &[Host],
+        registry: Route<'_>,
+        extra: &Value,
+    ) -> Result<Self> {
         let mut cluster = Self::install(world, hosts, registry, extra).await?;
         try_join_all(cluster.agents.iter_mut().map(Agent::resume)).await?;
         cluster.wait_for_members(hosts.len()).await?;
@@ -47,21 +61,41 @@ impl Cluster {
     }
 
     /// [`Cluster::on`] without starting anybody.
-    pub(crate) async fn install(world: &World, hosts: &[Host], registry: Route<'_>, extra: &Value) -> Result<Self> {
+    pub(crate) async fn install(
+        world: &World,
+        hosts: &[Host],
+        registry: Route<'_>,
+        extra: &Value,
+    ) -> Result<Self> {
         let seed = hosts.first().context("a cluster of nobody")?.address;
         let discovery = json!([{"static": {"addresses": [format!("{seed}:{GOSSIP_PORT}")]}}]);
         let mut config = json!({"secret_file": secret(world).await?, "discovery": discovery});
         merge(&mut config, extra);
-        let install = hosts.iter().map(|host| Agent::install(world, host, registry, &config));
-        Ok(Self { agents: try_join_all(install).await? })
+        let install = hosts
+            .iter()
+            .map(|host| Agent::install(world, host, registry, &config));
+        Ok(Self {
+            agents: try_join_all(install).await?,
+        })
     }
 
     /// Which agents are a blob's home and its stand-bys, in rank, as indices.
     pub(crate) async fn homes(&self, digest: &str) -> Result<Vec<usize>> {
-        let teller = self.agents.iter().find(|agent| agent.is_running()).context("no agent runs")?;
+        let teller = self
+            .agents
+            .iter()
+            .find(|agent| agent.is_running())
+            .context("no agent runs")?;
         let hosts = teller.homes(digest).await?;
-        let index = |host| self.agents.iter().position(|agent| agent.host.address == host);
-        hosts.into_iter().map(|host| index(host).with_context(|| format!("{host} is no agent"))).collect()
+        let index = |host| {
+            self.agents
+                .iter()
+                .position(|agent| agent.host.address == host)
+        };
+        hosts
+            .into_iter()
+            .map(|host| index(host).with_context(|| format!("{host} is no agent")))
+            .collect()
     }
 
     pub(crate) fn hosts(&self) -> impl Iterator<Item = &Host> {
@@ -70,15 +104,23 @@ impl Cluster {
 
     /// Kills several agents at the same moment; see [`Agent::kill`].
     pub(crate) async fn kill(&mut self, victims: &[usize]) -> Result<()> {
-        let agents = self.agents.iter_mut().enumerate().filter(|(index, _)| victims.contains(index));
-        try_join_all(agents.map(|(_, agent)| agent.kill())).await.map(drop)
+        let agents = self
+            .agents
+            .iter_mut()
+            .enumerate()
+            .filter(|(index, _)| victims.contains(index));
+        try_join_all(agents.map(|(_, agent)| agent.kill()))
+            .await
+            .map(drop)
     }
 
     /// Keeps the first half of the agents and the others from each other, until [`Cluster::reunite`].
     pub(crate) async fn part(&self) -> Result<()> {
         let (left, right) = self.agents.split_at(self.agents.len() / 2);
         let others: Vec<Ipv4Addr> = right.iter().map(|agent| agent.host.address).collect();
-        try_join_all(left.iter().map(|agent| agent.host.part_from(&others))).await.map(drop)
+        try_join_all(left.iter().map(|agent| agent.host.part_from(&others)))
+            .await
+            .map(drop)
     }
 
     /// Undoes [`Cluster::part`].
@@ -100,8 +142,18 @@ impl Cluster {
     /// Waits until every running agent counts `members`, itself included.
     pub(crate) async fn wait_for_members(&self, members: usize) -> Result<()> {
         for agent in self.agents.iter().filter(|agent| agent.is_running()) {
-            let all = || async { agent.metrics().await.is_ok_and(|now| now.total("darter_members") == members as u64) };
-            wait_for(&format!("{members} members on {}", agent.host.name), CLUSTER_DEADLINE, all).await?;
+            let all = || async {
+                agent
+                    .metrics()
+                    .await
+                    .is_ok_and(|now| now.total("darter_members") == members as u64)
+            };
+            wait_for(
+                &format!("{members} members on {}", agent.host.name),
+                CLUSTER_DEADLINE,
+                all,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -114,7 +166,12 @@ impl Cluster {
     /// What each running agent counts at the moment, by its index.
     pub(crate) async fn metrics(&self) -> Result<BTreeMap<usize, Metrics>> {
         let mut all = BTreeMap::new();
-        for (index, agent) in self.agents.iter().enumerate().filter(|(_, agent)| agent.is_running()) {
+        for (index, agent) in self
+            .agents
+            .iter()
+            .enumerate()
+            .filter(|(_, agent)| agent.is_running())
+        {
             all.insert(index, agent.metrics().await?);
         }
         Ok(all)

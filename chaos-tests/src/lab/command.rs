@@ -47,8 +47,16 @@ impl Run {
     pub(crate) fn new(program: impl AsRef<OsStr>) -> Self {
         let shown = program.as_ref().to_string_lossy().into_owned();
         let mut command = Command::new(program);
-        command.env_clear().env("PATH", SYSTEM_PATH).stdin(Stdio::null()).kill_on_drop(true);
-        Self { command, shown, deadline: COMMAND_DEADLINE }
+        command
+            .env_clear()
+            .env("PATH", SYSTEM_PATH)
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        Self {
+            command,
+            shown,
+            deadline: COMMAND_DEADLINE,
+        }
     }
 
     pub(crate) fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
@@ -97,16 +105,26 @@ impl Run {
         let shown = self.shown.clone();
         let finished = self.finish().await?;
         if finished.code != 0 {
-            bail!("`{shown}` ended with {}: {}{}", finished.code, tail(&finished.stderr), tail(&finished.stdout));
+            bail!(
+                "`{shown}` ended with {}: {}{}",
+                finished.code,
+                tail(&finished.stderr),
+                tail(&finished.stdout)
+            );
         }
         Ok(finished.stdout)
     }
 
     /// Starts it with both outputs appended to `log`. The caller owns the process; see [`crate::lab::daemon`].
     pub(super) fn spawn(mut self, log: &Path) -> Result<tokio::process::Child> {
-        let file = std::fs::File::options().create(true).append(true).open(log)?;
+        let file = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(log)?;
         self.command.stdout(file.try_clone()?).stderr(file);
-        self.command.spawn().with_context(|| format!("cannot start `{}`", self.shown))
+        self.command
+            .spawn()
+            .with_context(|| format!("cannot start `{}`", self.shown))
     }
 }
 
@@ -130,7 +148,9 @@ pub(crate) async fn wait_for<F: Future<Output = bool>>(
 
 /// What was built with this program: Cargo puts all binaries of a profile next to each other.
 pub(crate) fn beside(name: &str) -> PathBuf {
-    std::env::current_exe().unwrap_or_default().with_file_name(name)
+    std::env::current_exe()
+        .unwrap_or_default()
+        .with_file_name(name)
 }
 
 /// A path of the command line, for clap.
@@ -139,7 +159,9 @@ pub(crate) fn absolute(path: &str) -> std::io::Result<PathBuf> {
 }
 
 pub(crate) fn installed(program: &str) -> bool {
-    SYSTEM_PATH.split(':').any(|directory| Path::new(directory).join(program).is_file())
+    SYSTEM_PATH
+        .split(':')
+        .any(|directory| Path::new(directory).join(program).is_file())
 }
 
 fn tail(text: &str) -> &str {

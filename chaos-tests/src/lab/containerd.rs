@@ -43,7 +43,9 @@ impl Containerd {
     ) -> Result<Self> {
         let etc = Etc::new(world, host).await?;
         etc.write(CONFIG, &Self::config(world, host)?)?;
-        let trust = ca.map(|ca| format!("ca = {:?}\n", ca.display().to_string())).unwrap_or_default();
+        let trust = ca
+            .map(|ca| format!("ca = {:?}\n", ca.display().to_string()))
+            .unwrap_or_default();
         let mirror = format!(
             "server = \"https://{registry}\"\n[host.\"{mirror}\"]\ncapabilities = [\"pull\", \"resolve\"]\n{trust}"
         );
@@ -54,7 +56,8 @@ impl Containerd {
     /// What its `config.toml` has to say so that it gets in the way of no other containerd of the machine.
     pub(crate) fn config(world: &World, host: &Host) -> Result<String> {
         let dir = world.directory(&format!("{}-containerd", host.name))?;
-        let path = |file: &str| serde_json::Value::from(dir.join(file).to_string_lossy().into_owned());
+        let path =
+            |file: &str| serde_json::Value::from(dir.join(file).to_string_lossy().into_owned());
         // A JSON string is a TOML string as well.
         Ok(format!(
             "version = 2\nroot = {}\nstate = {}\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n\
@@ -69,8 +72,14 @@ impl Containerd {
 
     /// The `config.toml` that containerd writes itself, with other paths for its own files.
     pub(crate) async fn default_config(world: &World, host: &Host) -> Result<String> {
-        let dir = world.directory(&format!("{}-containerd", host.name))?.display().to_string();
-        let text = Run::new("containerd").args(["config", "default"]).output().await?;
+        let dir = world
+            .directory(&format!("{}-containerd", host.name))?
+            .display()
+            .to_string();
+        let text = Run::new("containerd")
+            .args(["config", "default"])
+            .output()
+            .await?;
         let text = text.replace("/run/containerd/containerd.sock", &format!("{dir}/sock"));
         Ok(text
             .replace("/run/containerd", &format!("{dir}/state"))
@@ -82,7 +91,11 @@ impl Containerd {
         let name = format!("{}-containerd", host.name);
         let dir = world.directory(&name)?;
         let daemon = Daemon::start(&name, etc.run("containerd"), &world.log(&name))?;
-        let mut containerd = Self { etc: etc.clone(), dir, daemon };
+        let mut containerd = Self {
+            etc: etc.clone(),
+            dir,
+            daemon,
+        };
         let answers = || async { containerd.ctr(["version"]).output().await.is_ok() };
         let started = wait_for(&name, START_DEADLINE, answers).await;
         containerd.daemon.check()?;
@@ -99,49 +112,104 @@ impl Containerd {
     }
 
     pub(crate) async fn import(&self, archive: &Path) -> Result<()> {
-        self.ctr(["images", "import"]).arg(archive).within(PULL_DEADLINE).output().await.map(drop)
+        self.ctr(["images", "import"])
+            .arg(archive)
+            .within(PULL_DEADLINE)
+            .output()
+            .await
+            .map(drop)
     }
 
     /// Pulls an image as a kubelet does: `PullImage` of the CRI, which is gRPC.
     pub(crate) async fn pull_as_kubernetes(&self, name: &str) -> Result<()> {
         // PullImageRequest{image: ImageSpec{image: name}}, each a field 1 with a length below 128.
-        let field = |value: &[u8]| Ok::<_, anyhow::Error>([&[0x0a, u8::try_from(value.len())?], value].concat());
+        let field = |value: &[u8]| {
+            Ok::<_, anyhow::Error>([&[0x0a, u8::try_from(value.len())?], value].concat())
+        };
         let message = field(&field(name.as_bytes())?)?;
         let head = [&[0], u32::try_from(message.len())?.to_be_bytes().as_slice()].concat();
         let (request, trailers) = (self.dir.join("request"), self.dir.join("trailers"));
         fs::write(&request, [head, message].concat())?;
-        let curl =
-            Run::new("curl").args(["--silent", "--show-error", "--http2-prior-knowledge", "--output", "/dev/null"]);
-        let curl = curl.args(["--header", "content-type: application/grpc", "--header", "te: trailers"]);
-        let curl = curl.arg("--unix-socket").arg(self.socket()).arg("--dump-header").arg(&trailers);
-        let curl = curl.arg("--data-binary").arg(format!("@{}", request.display()));
-        curl.arg("http://localhost/runtime.v1.ImageService/PullImage").within(PULL_DEADLINE).output().await?;
+        let curl = Run::new("curl").args([
+            "--silent",
+            "--show-error",
+            "--http2-prior-knowledge",
+            "--output",
+            "/dev/null",
+        ]);
+        let curl = curl.args([
+            "--header",
+            "content-type: application/grpc",
+            "--header",
+            "te: trailers",
+        ]);
+        let curl = curl
+            .arg("--unix-socket")
+            .arg(self.socket())
+            .arg("--dump-header")
+            .arg(&trailers);
+        let curl = curl
+            .arg("--data-binary")
+            .arg(format!("@{}", request.display()));
+        curl.arg("http://localhost/runtime.v1.ImageService/PullImage")
+            .within(PULL_DEADLINE)
+            .output()
+            .await?;
         let told = fs::read_to_string(&trailers)?;
-        ensure!(told.lines().any(|line| line.trim() == "grpc-status: 0"), "containerd did not pull {name}: {told}");
+        ensure!(
+            told.lines().any(|line| line.trim() == "grpc-status: 0"),
+            "containerd did not pull {name}: {told}"
+        );
         Ok(())
     }
 
     /// `ctr` fetches by itself, so it runs inside the host.
     fn ctr<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Run {
-        self.etc.run("ctr").arg("--address").arg(self.socket()).args(args)
+        self.etc
+            .run("ctr")
+            .arg("--address")
+            .arg(self.socket())
+            .args(args)
     }
 }
 
 impl Runtime for Containerd {
     async fn pull(&self, name: &str) -> Result<()> {
-        let pull = self.ctr(["images", "pull", "--hosts-dir", &format!("/etc/{HOSTS}"), name]);
+        let pull = self.ctr([
+            "images",
+            "pull",
+            "--hosts-dir",
+            &format!("/etc/{HOSTS}"),
+            name,
+        ]);
         pull.within(PULL_DEADLINE).output().await.map(drop)
     }
 
     async fn verify(&self, name: &str, image: &Image) -> Result<()> {
-        let list = self.ctr(["images", "list", &format!("name=={name}")]).output().await?;
-        let line = list.lines().find(|line| line.starts_with(name)).context("ctr does not list the image")?;
-        ensure!(line.contains(&image.manifest), "containerd has {line:?}, pushed was {}", image.manifest);
-        let run = self.ctr(["run", "--rm", "--fifo-dir"]).arg(self.dir.join("fifo")).args([name, "lab"]);
+        let list = self
+            .ctr(["images", "list", &format!("name=={name}")])
+            .output()
+            .await?;
+        let line = list
+            .lines()
+            .find(|line| line.starts_with(name))
+            .context("ctr does not list the image")?;
+        ensure!(
+            line.contains(&image.manifest),
+            "containerd has {line:?}, pushed was {}",
+            image.manifest
+        );
+        let run = self
+            .ctr(["run", "--rm", "--fifo-dir"])
+            .arg(self.dir.join("fifo"))
+            .args([name, "lab"]);
         image.check_print(&run.within(RUN_DEADLINE).output().await?)
     }
 
     async fn forget(&self, name: &str) -> Result<()> {
-        self.ctr(["images", "remove", "--sync", name]).output().await.map(drop)
+        self.ctr(["images", "remove", "--sync", name])
+            .output()
+            .await
+            .map(drop)
     }
 }

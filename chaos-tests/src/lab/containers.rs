@@ -46,16 +46,33 @@ impl Containers {
     pub(crate) fn new(world: &World, host: &Host, etc: &Etc, tool: Tool) -> Result<Self> {
         etc.write("containers/policy.json", POLICY)?;
         let dir = world.directory(&format!("{}-{}", host.name, tool.program()))?;
-        Ok(Self { tool, etc: etc.clone(), dir })
+        Ok(Self {
+            tool,
+            etc: etc.clone(),
+            dir,
+        })
     }
 
     fn run(&self) -> Run {
-        let run = self.etc.run(self.tool.program()).env("HOME", &self.dir).env("TMPDIR", &self.dir);
-        let run = run.env("XDG_RUNTIME_DIR", &self.dir).arg("--root").arg(self.dir.join("root"));
-        let run = run.arg("--runroot").arg(self.dir.join("run")).args(["--storage-driver", "overlay"]);
+        let run = self
+            .etc
+            .run(self.tool.program())
+            .env("HOME", &self.dir)
+            .env("TMPDIR", &self.dir);
+        let run = run
+            .env("XDG_RUNTIME_DIR", &self.dir)
+            .arg("--root")
+            .arg(self.dir.join("root"));
+        let run = run
+            .arg("--runroot")
+            .arg(self.dir.join("run"))
+            .args(["--storage-driver", "overlay"]);
         match self.tool {
             // What it keeps besides images would be the machine's otherwise.
-            Tool::Podman => run.arg("--tmpdir").arg(self.dir.join("tmp")).args(["--runtime", "runc"]),
+            Tool::Podman => run
+                .arg("--tmpdir")
+                .arg(self.dir.join("tmp"))
+                .args(["--runtime", "runc"]),
             Tool::Buildah => run,
         }
     }
@@ -63,26 +80,49 @@ impl Containers {
 
 impl Runtime for Containers {
     async fn pull(&self, name: &str) -> Result<()> {
-        self.run().args(["pull", "--quiet", name]).within(PULL_DEADLINE).output().await.map(drop)
+        self.run()
+            .args(["pull", "--quiet", name])
+            .within(PULL_DEADLINE)
+            .output()
+            .await
+            .map(drop)
     }
 
     /// buildah runs no containers of images.
     async fn verify(&self, name: &str, image: &Image) -> Result<()> {
         let inspect = match self.tool {
             Tool::Podman => ["image", "inspect", "--format", "sha256:{{.Id}}", name],
-            Tool::Buildah => ["inspect", "--type=image", "--format", "{{.FromImageID}}", name],
+            Tool::Buildah => [
+                "inspect",
+                "--type=image",
+                "--format",
+                "{{.FromImageID}}",
+                name,
+            ],
         };
         let id = self.run().args(inspect).output().await?;
         let id = id.trim().trim_start_matches("sha256:");
-        ensure!(image.id == format!("sha256:{id}"), "{:?} has image {id}, pushed was {}", self.tool, image.id);
+        ensure!(
+            image.id == format!("sha256:{id}"),
+            "{:?} has image {id}, pushed was {}",
+            self.tool,
+            image.id
+        );
         if self.tool == Tool::Buildah {
             return Ok(());
         }
-        let run = self.run().args(["--cgroup-manager=cgroupfs", "run", "--rm", "--network=none"]).args(LIMITS);
+        let run = self
+            .run()
+            .args(["--cgroup-manager=cgroupfs", "run", "--rm", "--network=none"])
+            .args(LIMITS);
         image.check_print(&run.arg(name).within(RUN_DEADLINE).output().await?)
     }
 
     async fn forget(&self, name: &str) -> Result<()> {
-        self.run().args(["rmi", "--force", name]).output().await.map(drop)
+        self.run()
+            .args(["rmi", "--force", name])
+            .output()
+            .await
+            .map(drop)
     }
 }

@@ -27,7 +27,10 @@ impl Ticks {
     /// The share of the cores' time that was used since, 0 to 1.
     pub(crate) fn busy_since(self) -> Result<f64> {
         let now = Self::now()?;
-        let (all, idle) = (now.all.saturating_sub(self.all), now.idle.saturating_sub(self.idle));
+        let (all, idle) = (
+            now.all.saturating_sub(self.all),
+            now.idle.saturating_sub(self.idle),
+        );
         Ok(1.0 - idle as f64 / all.max(1) as f64)
     }
 
@@ -44,8 +47,15 @@ impl Ticks {
     fn read(text: &str) -> Option<Self> {
         let line = text.lines().next()?.strip_prefix("cpu ")?;
         // user, nice, system, idle, waiting for disks, interrupts, and what follows is counted in these or taken away.
-        let ticks: Vec<u64> = line.split_whitespace().map(str::parse).collect::<Result<_, _>>().ok()?;
-        Some(Self { all: ticks.iter().take(8).sum(), idle: ticks.get(3)? + ticks.get(4)? })
+        let ticks: Vec<u64> = line
+            .split_whitespace()
+            .map(str::parse)
+            .collect::<Result<_, _>>()
+            .ok()?;
+        Some(Self {
+            all: ticks.iter().take(8).sum(),
+            idle: ticks.get(3)? + ticks.get(4)?,
+        })
     }
 }
 
@@ -106,12 +116,17 @@ impl Tree {
         let mut stats = BTreeMap::new();
         for entry in fs::read_dir("/proc")?.flatten() {
             // A process may end while it is looked at; then its parent has its time.
-            let Ok(text) = fs::read_to_string(entry.path().join("stat")) else { continue };
+            let Ok(text) = fs::read_to_string(entry.path().join("stat")) else {
+                continue;
+            };
             if let Some(stat) = Stat::read(&text) {
                 stats.insert(stat.pid, stat);
             }
         }
-        Ok(Self { ticks: ticks_below(std::process::id(), &stats), machine: Ticks::now()? })
+        Ok(Self {
+            ticks: ticks_below(std::process::id(), &stats),
+            machine: Ticks::now()?,
+        })
     }
 
     /// The share of the cores' time that the tree has used since, 0 to 1. What the kernel does for its packets outside of
@@ -147,7 +162,10 @@ impl Stat {
 
     fn read(text: &str) -> Option<Self> {
         // The program's name is in brackets and may hold any.
-        let (pid, rest) = (text.split(' ').next()?.parse().ok()?, text.rsplit_once(')')?.1);
+        let (pid, rest) = (
+            text.split(' ').next()?.parse().ok()?,
+            text.rsplit_once(')')?.1,
+        );
         let fields: Vec<&str> = rest.split_whitespace().collect();
         let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
         Some(Self {
@@ -164,8 +182,15 @@ impl Stat {
 fn ticks_below(root: u32, stats: &BTreeMap<u32, Stat>) -> u64 {
     let (mut found, mut sum) = (vec![root], 0);
     while let Some(pid) = found.pop() {
-        sum += stats.get(&pid).map_or(0, |stat| stat.own + stat.kernel + stat.children);
-        found.extend(stats.values().filter(|stat| stat.parent == pid).map(|stat| stat.pid));
+        sum += stats
+            .get(&pid)
+            .map_or(0, |stat| stat.own + stat.kernel + stat.children);
+        found.extend(
+            stats
+                .values()
+                .filter(|stat| stat.parent == pid)
+                .map(|stat| stat.pid),
+        );
     }
     sum
 }
@@ -179,12 +204,29 @@ mod tests {
     #[test]
     fn a_process_has_a_parent_times_and_a_beginning() {
         let stat = Stat::read("7 (a) b) S 1 2 3 4 5 6 7 8 9 10 40 2 3 1 20 0 1 0 1234 99\n");
-        assert_eq!(stat, Some(Stat { pid: 7, parent: 1, own: 40, kernel: 2, children: 4, started: 1234 }));
+        assert_eq!(
+            stat,
+            Some(Stat {
+                pid: 7,
+                parent: 1,
+                own: 40,
+                kernel: 2,
+                children: 4,
+                started: 1234
+            })
+        );
     }
 
     #[test]
     fn a_tree_is_a_process_its_descendants_and_those_that_ended() {
-        let stat = |pid, parent, own, kernel, children| Stat { pid, parent, own, kernel, children, started: 0 };
+        let stat = |pid, parent, own, kernel, children| Stat {
+            pid,
+            parent,
+            own,
+            kernel,
+            children,
+            started: 0,
+        };
         let stats = [
             stat(1, 0, 900, 900, 1800),
             stat(7, 1, 40, 2, 4),
@@ -198,7 +240,10 @@ mod tests {
 
     #[test]
     fn memory_is_in_kibibytes() {
-        assert_eq!(bytes_of("VmPeak:\t 9 kB\nVmHWM:\t   12 kB\n", "VmHWM:"), Some(12 << 10));
+        assert_eq!(
+            bytes_of("VmPeak:\t 9 kB\nVmHWM:\t   12 kB\n", "VmHWM:"),
+            Some(12 << 10)
+        );
         assert_eq!(bytes_of("VmPeak:\t 9 kB\n", "VmHWM:"), None);
     }
 

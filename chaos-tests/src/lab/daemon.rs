@@ -26,9 +26,17 @@ impl Daemon {
     /// Starts a program that stays in the foreground.
     pub(crate) fn start(name: &str, run: Run, log: &Path) -> Result<Self> {
         let child = run.spawn(log)?;
-        let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
+        let pid = child
+            .id()
+            .and_then(|id| i32::try_from(id).ok())
+            .and_then(Pid::from_raw);
         let pid = pid.with_context(|| format!("{name} ended at once"))?;
-        Ok(Self { name: name.to_owned(), child, pid, log: log.to_owned() })
+        Ok(Self {
+            name: name.to_owned(),
+            child,
+            pid,
+            log: log.to_owned(),
+        })
     }
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
@@ -38,7 +46,11 @@ impl Daemon {
     /// An error, with the end of the log, once the daemon has ended by itself.
     pub(crate) fn check(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
-            bail!("{} ended with {status}:\n{}", self.name, log_tail(&self.log, 15));
+            bail!(
+                "{} ended with {status}:\n{}",
+                self.name,
+                log_tail(&self.log, 15)
+            );
         }
         Ok(())
     }
@@ -59,7 +71,10 @@ impl Daemon {
 
     /// SIGKILL, and waits for the end.
     pub(crate) async fn kill(mut self) -> Result<()> {
-        self.child.kill().await.with_context(|| format!("cannot kill {}", self.name))
+        self.child
+            .kill()
+            .await
+            .with_context(|| format!("cannot kill {}", self.name))
     }
 }
 
@@ -71,6 +86,10 @@ pub(crate) fn log_tail(log: &Path, lines: usize) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let all: Vec<&str> = text.lines().collect();
-    let last = all.get(all.len().saturating_sub(lines)..).unwrap_or_default();
-    last.iter().map(|line| line.chars().take(LINE_CHARS_MAX).collect::<String>() + "\n").collect()
+    let last = all
+        .get(all.len().saturating_sub(lines)..)
+        .unwrap_or_default();
+    last.iter()
+        .map(|line| line.chars().take(LINE_CHARS_MAX).collect::<String>() + "\n")
+        .collect()
 }

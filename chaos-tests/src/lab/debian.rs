@@ -28,8 +28,11 @@ impl Debian {
     pub(crate) async fn install(world: &World) -> Result<Self> {
         let root = world.directory("debian")?;
         // What it mounts in there is gone with it, also where it is interrupted.
-        let install = Run::new("unshare").args(["--mount", "--propagation", "private", "debootstrap"]);
-        let install = install.args(["--variant=minbase", PACKAGES, RELEASE]).arg(&root);
+        let install =
+            Run::new("unshare").args(["--mount", "--propagation", "private", "debootstrap"]);
+        let install = install
+            .args(["--variant=minbase", PACKAGES, RELEASE])
+            .arg(&root);
         install.within(INSTALL_DEADLINE).output().await?;
         Ok(Self { root })
     }

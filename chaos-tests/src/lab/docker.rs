@@ -45,10 +45,19 @@ impl Docker {
     /// Starts a daemon on `host` that is configured by `etc`, the environment in drop-ins of its unit included.
     pub(crate) async fn start_configured(world: &World, host: &Host, etc: &Etc) -> Result<Self> {
         let mut run = etc.run("dockerd");
-        for (path, bytes) in etc.files()?.iter().filter(|(path, _)| path.starts_with(DROP_INS)) {
-            let text = std::str::from_utf8(bytes).with_context(|| format!("{} is no text", path.display()))?;
-            let lines = text.lines().filter_map(|line| line.strip_prefix("Environment=\"")?.strip_suffix('"'));
-            run = lines.filter_map(|line| line.split_once('=')).fold(run, |run, (name, value)| run.env(name, value));
+        for (path, bytes) in etc
+            .files()?
+            .iter()
+            .filter(|(path, _)| path.starts_with(DROP_INS))
+        {
+            let text = std::str::from_utf8(bytes)
+                .with_context(|| format!("{} is no text", path.display()))?;
+            let lines = text
+                .lines()
+                .filter_map(|line| line.strip_prefix("Environment=\"")?.strip_suffix('"'));
+            run = lines
+                .filter_map(|line| line.split_once('='))
+                .fold(run, |run, (name, value)| run.env(name, value));
         }
         Self::launch(world, host, run).await
     }
@@ -66,7 +75,11 @@ impl Docker {
             .arg(dir.join("pid"))
             .args(["--iptables=false", "--ip6tables=false", "--bridge=none"]);
         let daemon = Daemon::start(&name, run, &world.log(&name))?;
-        let mut docker = Self { socket, home: dir, daemon };
+        let mut docker = Self {
+            socket,
+            home: dir,
+            daemon,
+        };
         let answers = || async { docker.command(["version"]).output().await.is_ok() };
         let started = wait_for(&name, START_DEADLINE, answers).await;
         docker.daemon.check()?;
@@ -78,24 +91,47 @@ impl Docker {
     }
 
     pub(crate) fn command<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Run {
-        let client = CLIENTS.into_iter().find(|client| Path::new(client).is_file()).unwrap_or("docker");
-        Run::new(client).env("HOME", &self.home).args(["-H", &self.socket]).args(args)
+        let client = CLIENTS
+            .into_iter()
+            .find(|client| Path::new(client).is_file())
+            .unwrap_or("docker");
+        Run::new(client)
+            .env("HOME", &self.home)
+            .args(["-H", &self.socket])
+            .args(args)
     }
 }
 
 impl Runtime for Docker {
     async fn pull(&self, name: &str) -> Result<()> {
-        self.command(["pull", "--quiet", name]).within(PULL_DEADLINE).output().await.map(drop)
+        self.command(["pull", "--quiet", name])
+            .within(PULL_DEADLINE)
+            .output()
+            .await
+            .map(drop)
     }
 
     async fn verify(&self, name: &str, image: &Image) -> Result<()> {
-        let id = self.command(["image", "inspect", "--format", "{{.Id}}", name]).output().await?;
-        ensure!(id.trim() == image.id, "docker has image {}, pushed was {}", id.trim(), image.id);
-        let run = self.command(["run", "--rm", "--network", "none", name]).within(RUN_DEADLINE);
+        let id = self
+            .command(["image", "inspect", "--format", "{{.Id}}", name])
+            .output()
+            .await?;
+        ensure!(
+            id.trim() == image.id,
+            "docker has image {}, pushed was {}",
+            id.trim(),
+            image.id
+        );
+        let run = self
+            .command(["run", "--rm", "--network", "none", name])
+            .within(RUN_DEADLINE);
         image.check_print(&run.output().await?)
     }
 
     async fn forget(&self, name: &str) -> Result<()> {
-        self.command(["image", "rm", "--force", name]).output().await.map(drop)
+        self.command(["image", "rm", "--force", name])
+            .output()
+            .await
+            .map(drop)
     }
 }

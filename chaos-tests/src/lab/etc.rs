@@ -14,14 +14,26 @@ use super::netns::Host;
 use super::world::World;
 
 /// What every program needs of the machine's own: users, names, libraries, certificates, Debian's choice of programs.
-const COPIED: [&str; 8] =
-    ["passwd", "group", "nsswitch.conf", "hosts", "resolv.conf", "ld.so.cache", "ssl", "alternatives"];
+const COPIED: [&str; 8] = [
+    "passwd",
+    "group",
+    "nsswitch.conf",
+    "hosts",
+    "resolv.conf",
+    "ld.so.cache",
+    "ssl",
+    "alternatives",
+];
 
 /// Mounts the first argument on /etc, and runs the rest there.
 const ENTER: &str = r#"mount --bind "$1" /etc && shift && exec "$@""#;
 
 /// What runtimes themselves write there: dockerd its identity, podman locks of its networks.
-const OWN: [&str; 3] = ["docker/key.json", "cni/net.d/cni.lock", "containers/networks/netavark.lock"];
+const OWN: [&str; 3] = [
+    "docker/key.json",
+    "cni/net.d/cni.lock",
+    "containers/networks/netavark.lock",
+];
 
 /// All files, by path without /etc.
 pub(crate) type Files = BTreeMap<PathBuf, Vec<u8>>;
@@ -40,10 +52,18 @@ impl Etc {
         for name in COPIED {
             let own = Path::new("/etc").join(name);
             if own.exists() {
-                Run::new("cp").args(["-aT", "--"]).arg(own).arg(dir.join(name)).output().await?;
+                Run::new("cp")
+                    .args(["-aT", "--"])
+                    .arg(own)
+                    .arg(dir.join(name))
+                    .output()
+                    .await?;
             }
         }
-        Ok(Self { host: host.clone(), dir })
+        Ok(Self {
+            host: host.clone(),
+            dir,
+        })
     }
 
     /// Where it is, seen from outside.
@@ -84,47 +104,100 @@ impl Etc {
 
     /// A program on this host, which sees this /etc.
     pub(crate) fn run(&self, program: impl AsRef<OsStr>) -> Run {
-        let isolated = self.host.run("unshare").args(["--mount", "--propagation", "private", "sh", "-c", ENTER, "sh"]);
+        let isolated = self.host.run("unshare").args([
+            "--mount",
+            "--propagation",
+            "private",
+            "sh",
+            "-c",
+            ENTER,
+            "sh",
+        ]);
         isolated.arg(&self.dir).arg(program)
     }
 
     /// `darter node configure` for this host's agent, as an operator goes about it: too early, while no agent runs, then in
     /// earnest, then once more. Checks that the first changes nothing, and neither does the last.
-    pub(crate) async fn configure(&self, agent: &mut Agent, runtime: &str, probe: &str) -> Result<()> {
+    pub(crate) async fn configure(
+        &self,
+        agent: &mut Agent,
+        runtime: &str,
+        probe: &str,
+    ) -> Result<()> {
         let before = self.files()?;
         agent.stop().await?;
         let refused = self.node_configure(agent, runtime, &[]).finish().await?;
-        ensure!(refused.code != 0, "configured without an agent: {}", refused.stdout);
-        ensure!(refused.stderr.contains("the probe failed"), "refused for another reason: {}", refused.stderr);
-        ensure!(self.files()? == before, "something was written though the probe failed");
+        ensure!(
+            refused.code != 0,
+            "configured without an agent: {}",
+            refused.stdout
+        );
+        ensure!(
+            refused.stderr.contains("the probe failed"),
+            "refused for another reason: {}",
+            refused.stderr
+        );
+        ensure!(
+            self.files()? == before,
+            "something was written though the probe failed"
+        );
 
         agent.resume().await?;
-        let told = self.node_configure(agent, runtime, &["--probe", probe]).output().await?;
+        let told = self
+            .node_configure(agent, runtime, &["--probe", probe])
+            .output()
+            .await?;
         ensure!(told.contains("written "), "nothing was written: {told}");
         let configured = self.files()?;
-        let told = self.node_configure(agent, runtime, &["--probe", probe]).output().await?;
-        ensure!(told.contains("unchanged ") && !told.contains("written "), "written twice: {told}");
-        ensure!(self.files()? == configured, "the second time something was changed");
+        let told = self
+            .node_configure(agent, runtime, &["--probe", probe])
+            .output()
+            .await?;
+        ensure!(
+            told.contains("unchanged ") && !told.contains("written "),
+            "written twice: {told}"
+        );
+        ensure!(
+            self.files()? == configured,
+            "the second time something was changed"
+        );
         Ok(())
     }
 
     /// `darter node configure --undo`; checks that everything is as it was.
     pub(crate) async fn undo(&self, agent: &Agent, runtime: &str, before: &Files) -> Result<()> {
-        self.node_configure(agent, runtime, &["--undo"]).output().await?;
+        self.node_configure(agent, runtime, &["--undo"])
+            .output()
+            .await?;
         let now = self.files()?;
-        let differ = now.iter().filter(|(path, bytes)| before.get(*path) != Some(bytes)).map(|(path, _)| path);
+        let differ = now
+            .iter()
+            .filter(|(path, bytes)| before.get(*path) != Some(bytes))
+            .map(|(path, _)| path);
         let missing = before.keys().filter(|path| !now.contains_key(*path));
         let odd: Vec<_> = differ.chain(missing).collect();
-        ensure!(odd.is_empty(), "after --undo these are not as they were: {odd:?}");
+        ensure!(
+            odd.is_empty(),
+            "after --undo these are not as they were: {odd:?}"
+        );
         Ok(())
     }
 
     /// `darter node configure` for this host's agent.
     pub(crate) fn node_configure(&self, agent: &Agent, runtime: &str, args: &[&str]) -> Run {
-        let configure = self.run(&agent.darter).args(["node", "configure", "--config"]).arg(&agent.config);
+        let configure = self
+            .run(&agent.darter)
+            .args(["node", "configure", "--config"])
+            .arg(&agent.config);
         // The machine may have a Kubernetes with a containerd of its own, whose files are not all below /etc.
-        let whose: &[&str] =
-            if runtime == "containerd" && args != ["--undo"] { &["--containerd", "system"] } else { &[] };
-        configure.args(["--runtime", runtime]).args(whose).args(args)
+        let whose: &[&str] = if runtime == "containerd" && args != ["--undo"] {
+            &["--containerd", "system"]
+        } else {
+            &[]
+        };
+        configure
+            .args(["--runtime", runtime])
+            .args(whose)
+            .args(args)
     }
 }

@@ -34,7 +34,12 @@ impl Blob {
     pub(crate) fn verify(&self, file: &Path) -> Result<()> {
         let bytes = fs::read(file).with_context(|| format!("{} is not there", self.digest))?;
         let digest = sha256(&bytes);
-        ensure!(digest == self.digest, "{} bytes with {digest} instead of {}", bytes.len(), self.digest);
+        ensure!(
+            digest == self.digest,
+            "{} bytes with {digest} instead of {}",
+            bytes.len(),
+            self.digest
+        );
         Ok(())
     }
 }
@@ -83,28 +88,54 @@ impl Image {
         let store = layout.join("blobs/sha256");
         fs::create_dir_all(&store)?;
         let layers = layers_bytes.iter().enumerate();
-        let layers = layers.map(|(index, bytes)| Self::store(&store, &noise(&format!("{seed} {index}"), *bytes)));
-        Self::finish(layout, &store, layers.collect::<Result<_>>()?, String::new())
+        let layers = layers
+            .map(|(index, bytes)| Self::store(&store, &noise(&format!("{seed} {index}"), *bytes)));
+        Self::finish(
+            layout,
+            &store,
+            layers.collect::<Result<_>>()?,
+            String::new(),
+        )
     }
 
     /// Builds an image that runs `command`. `files` are paths of this machine, each with its path in the image.
-    pub(crate) fn of_program(layout: &Path, files: &[(PathBuf, String)], command: &[&str]) -> Result<Self> {
+    pub(crate) fn of_program(
+        layout: &Path,
+        files: &[(PathBuf, String)],
+        command: &[&str],
+    ) -> Result<Self> {
         let store = layout.join("blobs/sha256");
         fs::create_dir_all(&store)?;
         let mut layer = Tar::default();
         for (file, path) in files {
-            let bytes = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let bytes =
+                fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
             layer.file(path.trim_start_matches('/'), 0o755, &bytes);
         }
         let layers = vec![Self::store(&store, &layer.finish())?];
-        Self::finish_with(layout, &store, layers, (json!({"Entrypoint": command}), String::new()))
+        Self::finish_with(
+            layout,
+            &store,
+            layers,
+            (json!({"Entrypoint": command}), String::new()),
+        )
     }
 
     fn finish(layout: &Path, store: &Path, layers: Vec<Blob>, prints: String) -> Result<Self> {
-        Self::finish_with(layout, store, layers, (json!({"Cmd": ["/bin/sh", "-c", COMMAND]}), prints))
+        Self::finish_with(
+            layout,
+            store,
+            layers,
+            (json!({"Cmd": ["/bin/sh", "-c", COMMAND]}), prints),
+        )
     }
 
-    fn finish_with(layout: &Path, store: &Path, layers: Vec<Blob>, (mut run, prints): (Value, String)) -> Result<Self> {
+    fn finish_with(
+        layout: &Path,
+        store: &Path,
+        layers: Vec<Blob>,
+        (mut run, prints): (Value, String),
+    ) -> Result<Self> {
         run["Env"] = json!(["PATH=/bin:/usr/bin"]);
         let config = json!({
             "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
@@ -122,12 +153,24 @@ impl Image {
         let manifest = Self::store(store, manifest.to_string().as_bytes())?;
         let mut entry = descriptor(OCI_MANIFEST, &manifest);
         entry["annotations"] = json!({"org.opencontainers.image.ref.name": "latest"});
-        fs::write(layout.join("index.json"), json!({"schemaVersion": 2, "manifests": [entry]}).to_string())?;
-        fs::write(layout.join("oci-layout"), json!({"imageLayoutVersion": "1.0.0"}).to_string())?;
+        fs::write(
+            layout.join("index.json"),
+            json!({"schemaVersion": 2, "manifests": [entry]}).to_string(),
+        )?;
+        fs::write(
+            layout.join("oci-layout"),
+            json!({"imageLayoutVersion": "1.0.0"}).to_string(),
+        )?;
 
         let id = config.digest.clone();
         let blobs = std::iter::once(config).chain(layers).collect();
-        Ok(Self { layout: layout.to_owned(), id, manifest: manifest.digest, blobs, prints })
+        Ok(Self {
+            layout: layout.to_owned(),
+            id,
+            manifest: manifest.digest,
+            blobs,
+            prints,
+        })
     }
 
     /// Bytes of all blobs, without the manifest.
@@ -137,31 +180,50 @@ impl Image {
 
     /// Where a blob of it is.
     pub(crate) fn file(&self, blob: &Blob) -> PathBuf {
-        self.layout.join("blobs").join(blob.digest.replace(':', "/"))
+        self.layout
+            .join("blobs")
+            .join(blob.digest.replace(':', "/"))
     }
 
     /// Writes an archive from which a runtime imports it as `name`.
     pub(crate) async fn archive(&self, name: &str) -> Result<PathBuf> {
         let file = self.layout.with_extension("tar");
-        let ends = [format!("oci:{}", self.layout.display()), format!("oci-archive:{}:{name}", file.display())];
-        super::command::Run::new("skopeo").args(["copy", "--preserve-digests"]).args(ends).output().await?;
+        let ends = [
+            format!("oci:{}", self.layout.display()),
+            format!("oci-archive:{}:{name}", file.display()),
+        ];
+        super::command::Run::new("skopeo")
+            .args(["copy", "--preserve-digests"])
+            .args(ends)
+            .output()
+            .await?;
         Ok(file)
     }
 
     /// Checks what a container of it has printed.
     pub(crate) fn check_print(&self, printed: &str) -> Result<()> {
-        ensure!(printed == self.prints, "the container printed {printed:?} instead of {:?}", self.prints);
+        ensure!(
+            printed == self.prints,
+            "the container printed {printed:?} instead of {:?}",
+            self.prints
+        );
         Ok(())
     }
 
     pub(crate) fn largest(&self) -> Result<&Blob> {
-        self.blobs.iter().max_by_key(|blob| blob.bytes).context("an image without blobs")
+        self.blobs
+            .iter()
+            .max_by_key(|blob| blob.bytes)
+            .context("an image without blobs")
     }
 
     fn store(store: &Path, bytes: &[u8]) -> Result<Blob> {
         let hex = hex(&Sha256::digest(bytes));
         fs::write(store.join(&hex), bytes)?;
-        Ok(Blob { digest: format!("sha256:{hex}"), bytes: bytes.len() as u64 })
+        Ok(Blob {
+            digest: format!("sha256:{hex}"),
+            bytes: bytes.len() as u64,
+        })
     }
 }
 
@@ -189,7 +251,12 @@ pub(crate) fn noise(seed: &str, bytes: usize) -> Vec<u8> {
         if noise.len() >= bytes {
             break;
         }
-        noise.extend_from_slice(&Sha256::new().chain_update(seed).chain_update(counter.to_le_bytes()).finalize());
+        noise.extend_from_slice(
+            &Sha256::new()
+                .chain_update(seed)
+                .chain_update(counter.to_le_bytes())
+                .finalize(),
+        );
     }
     noise.truncate(bytes);
     noise
@@ -221,7 +288,8 @@ impl Tar {
     fn file(&mut self, name: &str, mode: u32, content: &[u8]) {
         self.header(name, mode, content.len(), b'0', "");
         self.bytes.extend_from_slice(content);
-        self.bytes.resize(self.bytes.len().next_multiple_of(TAR_BLOCK_BYTES), 0);
+        self.bytes
+            .resize(self.bytes.len().next_multiple_of(TAR_BLOCK_BYTES), 0);
     }
 
     /// Two empty records end an archive.
@@ -273,9 +341,17 @@ mod tests {
         tar.symlink("d/l", "f");
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("t.tar"), tar.finish()).unwrap();
-        let output =
-            std::process::Command::new("tar").arg("-xf").arg("t.tar").current_dir(dir.path()).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let output = std::process::Command::new("tar")
+            .arg("-xf")
+            .arg("t.tar")
+            .current_dir(dir.path())
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         assert_eq!(fs::read(dir.path().join("d/l")).unwrap(), b"hello");
     }
 }

@@ -21,7 +21,10 @@ use super::world::World;
 pub(crate) const TOOLS: &[&str] = &["kube-apiserver", "etcd", "coredns", "kubectl"];
 
 /// What `deploy/` has for this cluster.
-const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/kustomize/overlays/seed");
+const MANIFESTS: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../deploy/kustomize/overlays/seed"
+);
 
 /// Whose objects are what a case asks for.
 const NAMESPACE: &str = "kube-system";
@@ -52,11 +55,21 @@ impl Kubernetes {
         let dir = world.directory("kubernetes")?;
         host.add_address(SERVICE).await?;
         let certificates = RegistryCertificates::generate(&dir, &[host.address, SERVICE])?;
-        fs::write(dir.join("tokens"), format!("{ADMIN},admin,admin,system:masters\n"))?;
+        fs::write(
+            dir.join("tokens"),
+            format!("{ADMIN},admin,admin,system:masters\n"),
+        )?;
         let etcd = host.run("etcd").arg("--data-dir").arg(dir.join("etcd"));
         let _etcd = Daemon::start("etcd", etcd, &world.log("etcd"))?;
         let log = world.log("kube-apiserver");
-        let mut cluster = Self { host: host.clone(), dir, certificates, log, api: None, _etcd };
+        let mut cluster = Self {
+            host: host.clone(),
+            dir,
+            certificates,
+            log,
+            api: None,
+            _etcd,
+        };
         cluster.kubeconfig("admin", ADMIN)?;
         cluster.resume().await?;
         Ok(cluster)
@@ -64,12 +77,18 @@ impl Kubernetes {
 
     /// Kills the API server. Told to stop, it would wait a minute for whoever watches.
     pub(crate) async fn kill(&mut self) -> Result<()> {
-        self.api.take().context("the API server does not run")?.kill().await
+        self.api
+            .take()
+            .context("the API server does not run")?
+            .kill()
+            .await
     }
 
     /// Starts the API server again, and waits until it is ready.
     pub(crate) async fn resume(&mut self) -> Result<()> {
-        let RegistryCertificates { certificate, key, .. } = &self.certificates;
+        let RegistryCertificates {
+            certificate, key, ..
+        } = &self.certificates;
         let file = |flag: &str, path: &Path| format!("--{flag}={}", path.display());
         let run = self.host.run("kube-apiserver").args([
             "--etcd-servers=http://127.0.0.1:2379",
@@ -90,7 +109,10 @@ impl Kubernetes {
         self.api = Some(Daemon::start("kube-apiserver", run, &self.log)?);
         let namespace = format!("/api/v1/namespaces/{NAMESPACE}");
         let ready = || async {
-            let asked = [self.kubectl(&["get", "--raw", "/readyz"]), self.kubectl(&["get", "--raw", &namespace])];
+            let asked = [
+                self.kubectl(&["get", "--raw", "/readyz"]),
+                self.kubectl(&["get", "--raw", &namespace]),
+            ];
             let [ready, namespace] = asked.map(|run| run.output());
             ready.await.is_ok() && namespace.await.is_ok()
         };
@@ -99,14 +121,25 @@ impl Kubernetes {
 
     /// Starts the controllers and the scheduler, by which pods come to nodes.
     pub(crate) fn control(&self, world: &World) -> Result<[Daemon; 2]> {
-        let (key, ca) = (self.certificates.key.display(), self.certificates.ca.display());
-        let own = [format!("--service-account-private-key-file={key}"), format!("--root-ca-file={ca}")];
+        let (key, ca) = (
+            self.certificates.key.display(),
+            self.certificates.ca.display(),
+        );
+        let own = [
+            format!("--service-account-private-key-file={key}"),
+            format!("--root-ca-file={ca}"),
+        ];
         let start = |name: &str, args: &[String]| {
             let run = self.host.run(name).arg("--leader-elect=false");
-            let run = run.arg(format!("--kubeconfig={}", self.admin().display())).args(args);
+            let run = run
+                .arg(format!("--kubeconfig={}", self.admin().display()))
+                .args(args);
             Daemon::start(name, run, &world.log(name))
         };
-        Ok([start("kube-controller-manager", &own)?, start("kube-scheduler", &[])?])
+        Ok([
+            start("kube-controller-manager", &own)?,
+            start("kube-scheduler", &[])?,
+        ])
     }
 
     /// The file by which the administrator reaches the API server.
@@ -116,43 +149,79 @@ impl Kubernetes {
 
     /// `helm` as the administrator.
     pub(crate) fn helm(&self, args: &[&str]) -> Run {
-        self.host.run("helm").env("HOME", &self.dir).env("KUBECONFIG", self.admin()).args(args)
+        self.host
+            .run("helm")
+            .env("HOME", &self.dir)
+            .env("KUBECONFIG", self.admin())
+            .args(args)
     }
 
     /// Applies what `deploy/kustomize` has, as an operator does. An object or a field that the server does not know is an error.
     pub(crate) async fn install(&self) -> Result<usize> {
         let applied = self.kubectl(&["apply", "-k", MANIFESTS]).finish().await?;
-        let odd = applied.stderr.lines().find(|line| line.contains("nknown") || line.contains("rror"));
-        ensure!(applied.code == 0 && odd.is_none(), "kubectl apply: {}", applied.stderr);
+        let odd = applied
+            .stderr
+            .lines()
+            .find(|line| line.contains("nknown") || line.contains("rror"));
+        ensure!(
+            applied.code == 0 && odd.is_none(),
+            "kubectl apply: {}",
+            applied.stderr
+        );
         Ok(applied.stdout.lines().count())
     }
 
     /// Creates objects, or puts them in the place of those that have their names.
     pub(crate) async fn apply(&self, objects: &[Value]) -> Result<()> {
         let file = self.dir.join("objects.json");
-        fs::write(&file, json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string())?;
-        self.kubectl(&["apply", "--server-side", "--force-conflicts", "-f"]).arg(file).output().await.map(drop)
+        fs::write(
+            &file,
+            json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string(),
+        )?;
+        self.kubectl(&["apply", "--server-side", "--force-conflicts", "-f"])
+            .arg(file)
+            .output()
+            .await
+            .map(drop)
     }
 
     /// Deletes what `kubectl delete` is told to, in the namespace of the agents.
     pub(crate) async fn delete(&self, what: &[&str]) -> Result<()> {
-        self.kubectl(&["-n", NAMESPACE, "delete"]).args(what).output().await.map(drop)
+        self.kubectl(&["-n", NAMESPACE, "delete"])
+            .args(what)
+            .output()
+            .await
+            .map(drop)
     }
 
     /// `kubectl` as the administrator.
     pub(crate) fn kubectl(&self, args: &[&str]) -> Run {
-        self.host.run("kubectl").env("HOME", &self.dir).env("KUBECONFIG", self.admin()).args(args)
+        self.host
+            .run("kubectl")
+            .env("HOME", &self.dir)
+            .env("KUBECONFIG", self.admin())
+            .args(args)
     }
 
     /// A file by which the agents' account reaches the server, with a new token, as a kubelet gives it to pods. The same `name` is
     /// the same file of a token: whoever reads that again has the new one.
     pub(crate) async fn account(&self, name: &str) -> Result<PathBuf> {
         let request = self.dir.join("request.json");
-        fs::write(&request, r#"{"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}}"#)?;
+        fs::write(
+            &request,
+            r#"{"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}}"#,
+        )?;
         let path = format!("/api/v1/namespaces/{NAMESPACE}/serviceaccounts/darter/token");
-        let answer = self.kubectl(&["create", "--raw", &path, "-f"]).arg(request).output().await?;
+        let answer = self
+            .kubectl(&["create", "--raw", &path, "-f"])
+            .arg(request)
+            .output()
+            .await?;
         let answer: Value = serde_json::from_str(&answer)?;
-        self.kubeconfig(name, answer["status"]["token"].as_str().context("no token")?)
+        self.kubeconfig(
+            name,
+            answer["status"]["token"].as_str().context("no token")?,
+        )
     }
 
     fn kubeconfig(&self, name: &str, token: &str) -> Result<PathBuf> {
@@ -172,9 +241,16 @@ impl Kubernetes {
 
     /// Starts CoreDNS as the cluster's DNS.
     pub(crate) fn dns(&self, world: &World) -> Result<Daemon> {
-        let zone = format!("kubernetes cluster.local {{\n kubeconfig {}\n }}", self.admin().display());
+        let zone = format!(
+            "kubernetes cluster.local {{\n kubeconfig {}\n }}",
+            self.admin().display()
+        );
         let file = self.dir.join("Corefile");
         fs::write(&file, format!(".:53 {{\n errors\n {zone}\n}}\n"))?;
-        Daemon::start("coredns", self.host.run("coredns").arg("-conf").arg(file), &world.log("coredns"))
+        Daemon::start(
+            "coredns",
+            self.host.run("coredns").arg("-conf").arg(file),
+            &world.log("coredns"),
+        )
     }
 }

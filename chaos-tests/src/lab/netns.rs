@@ -79,22 +79,49 @@ impl Network {
         let router = format!("{prefix}-router");
         ip(&["netns", "add", &router]).await?;
         set(&router, "net/ipv4/ip_forward", "1").await?;
-        Ok(Self { prefix: prefix.to_owned(), congestion: congestion.to_owned(), hosts: 0 })
+        Ok(Self {
+            prefix: prefix.to_owned(),
+            congestion: congestion.to_owned(),
+            hosts: 0,
+        })
     }
 
     /// Plugs in another host; the first is `.1`, the next `.2`.
     pub(crate) async fn host(&mut self, name: &str) -> Result<Host> {
-        self.hosts = self.hosts.checked_add(1).filter(|n| *n <= HOSTS_MAX).context("too many hosts")?;
+        self.hosts = self
+            .hosts
+            .checked_add(1)
+            .filter(|n| *n <= HOSTS_MAX)
+            .context("too many hosts")?;
         let address = Ipv4Addr::new(SUBNET[0], SUBNET[1], SUBNET[2], self.hosts);
-        let (namespace, router) = (format!("{}-{name}", self.prefix), format!("{}-router", self.prefix));
+        let (namespace, router) = (
+            format!("{}-{name}", self.prefix),
+            format!("{}-router", self.prefix),
+        );
         let port = format!("p{}", self.hosts);
         let (own, inside) = (format!("{address}/32"), ["-n", &namespace]);
         ip(&["netns", "add", &namespace]).await?;
-        set(&namespace, "net/ipv4/tcp_congestion_control", &self.congestion).await?;
-        let pair =
-            ["link", "add", "eth0", "netns", &namespace, "type", "veth", "peer", "name", &port, "netns", &router];
+        set(
+            &namespace,
+            "net/ipv4/tcp_congestion_control",
+            &self.congestion,
+        )
+        .await?;
+        let pair = [
+            "link", "add", "eth0", "netns", &namespace, "type", "veth", "peer", "name", &port,
+            "netns", &router,
+        ];
         ip(&pair).await?;
-        ip(&["-n", &router, "addr", "add", &format!("{ROUTER}/32"), "dev", &port]).await?;
+        ip(&[
+            "-n",
+            &router,
+            "addr",
+            "add",
+            &format!("{ROUTER}/32"),
+            "dev",
+            &port,
+        ])
+        .await?;
         ip(&["-n", &router, "link", "set", &port, "up"]).await?;
         ip(&["-n", &router, "route", "add", &own, "dev", &port]).await?;
         for args in [
@@ -106,7 +133,13 @@ impl Network {
         ] {
             ip(&[&inside[..], args].concat()).await?;
         }
-        Ok(Host { name: name.to_owned(), address, namespace, router, port })
+        Ok(Host {
+            name: name.to_owned(),
+            address,
+            namespace,
+            router,
+            port,
+        })
     }
 }
 
@@ -120,20 +153,36 @@ impl Host {
     pub(crate) async fn add_address(&self, address: Ipv4Addr) -> Result<()> {
         let own = format!("{address}/32");
         ip(&["-n", &self.namespace, "addr", "add", &own, "dev", "lo"]).await?;
-        ip(&["-n", &self.router, "route", "add", &own, "dev", &self.port]).await.map(drop)
+        ip(&["-n", &self.router, "route", "add", &own, "dev", &self.port])
+            .await
+            .map(drop)
     }
 
     /// Leads to a network that lies behind the host.
     pub(crate) async fn lead_to(&self, network: &str) -> Result<()> {
         set(&self.namespace, "net/ipv4/ip_forward", "1").await?;
         let via = self.address.to_string();
-        ip(&["-n", &self.router, "route", "add", network, "via", &via, "dev", &self.port]).await.map(drop)
+        ip(&[
+            "-n",
+            &self.router,
+            "route",
+            "add",
+            network,
+            "via",
+            &via,
+            "dev",
+            &self.port,
+        ])
+        .await
+        .map(drop)
     }
 
     /// A program inside this host's network, and outside in every other respect. `nsenter` rather than `ip netns
     /// exec`, which mounts another /sys and so hides the cgroups from container runtimes.
     pub(crate) fn run(&self, program: impl AsRef<OsStr>) -> Run {
-        Run::new("nsenter").arg(format!("--net={NAMESPACES}/{}", self.namespace)).arg(program)
+        Run::new("nsenter")
+            .arg(format!("--net={NAMESPACES}/{}", self.namespace))
+            .arg(program)
     }
 
     /// This very program, as a [`crate::inside::Inside`].
@@ -147,14 +196,19 @@ impl Host {
     }
 
     /// Opens something in this host's network: a socket stays where it was made.
-    pub(super) fn open<T: Send + 'static>(&self, make: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    pub(super) fn open<T: Send + 'static>(
+        &self,
+        make: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let namespace = File::open(format!("{NAMESPACES}/{}", self.namespace))?;
         // Only this thread goes there.
         let enter = move || {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             make()
         };
-        std::thread::spawn(enter).join().map_err(|_| anyhow!("the thread in {} has failed", self.name))?
+        std::thread::spawn(enter)
+            .join()
+            .map_err(|_| anyhow!("the thread in {} has failed", self.name))?
     }
 
     /// Like [`Host::run`], with mounts of its own and /etc/docker replaced by an empty directory whose `certs.d` trusts
@@ -167,13 +221,25 @@ mkdir -p "/etc/docker/certs.d/$1"
 cp "$2" "/etc/docker/certs.d/$1/ca.crt"
 shift 2
 exec "$@""#;
-        let isolated = self.run("unshare").args(["--mount", "--propagation", "private", "sh", "-c", PREPARE, "sh"]);
+        let isolated = self.run("unshare").args([
+            "--mount",
+            "--propagation",
+            "private",
+            "sh",
+            "-c",
+            PREPARE,
+            "sh",
+        ]);
         isolated.arg(registry).arg(ca).arg(program)
     }
 
     /// Drops everything that arrives for or leaves towards these ports, UDP and TCP, on the wire; loopback is spared.
     pub(crate) async fn cut_off(&self, ports: &[u16]) -> Result<()> {
-        let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
+        let ports = ports
+            .iter()
+            .map(u16::to_string)
+            .collect::<Vec<_>>()
+            .join(",");
         let chain = |hook: &str, device: &str| {
             format!(
                 "chain {hook} {{\n type filter hook {hook} priority 0\n {device} lo accept\n \
@@ -181,23 +247,41 @@ exec "$@""#;
                  meta l4proto {{ tcp, udp }} th sport {{ {ports} }} drop\n }}\n"
             )
         };
-        let rules = format!("table inet cut {{\n{}{}}}\n", chain("input", "iif"), chain("output", "oif"));
+        let rules = format!(
+            "table inet cut {{\n{}{}}}\n",
+            chain("input", "iif"),
+            chain("output", "oif")
+        );
         self.run("nft").arg(rules).output().await.map(drop)
     }
 
     /// Drops everything that comes from these hosts or goes to them, until [`Host::reunite`].
     pub(crate) async fn part_from(&self, others: &[Ipv4Addr]) -> Result<()> {
-        let others = others.iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(",");
+        let others = others
+            .iter()
+            .map(Ipv4Addr::to_string)
+            .collect::<Vec<_>>()
+            .join(",");
         let chain = |hook: &str, end: &str| {
-            format!("chain {hook} {{\n type filter hook {hook} priority 0\n ip {end} {{ {others} }} drop\n }}\n")
+            format!(
+                "chain {hook} {{\n type filter hook {hook} priority 0\n ip {end} {{ {others} }} drop\n }}\n"
+            )
         };
-        let rules = format!("table inet parted {{\n{}{}}}\n", chain("input", "saddr"), chain("output", "daddr"));
+        let rules = format!(
+            "table inet parted {{\n{}{}}}\n",
+            chain("input", "saddr"),
+            chain("output", "daddr")
+        );
         self.run("nft").arg(rules).output().await.map(drop)
     }
 
     /// Undoes [`Host::part_from`].
     pub(crate) async fn reunite(&self) -> Result<()> {
-        self.run("nft").args(["delete", "table", "inet", "parted"]).output().await.map(drop)
+        self.run("nft")
+            .args(["delete", "table", "inet", "parted"])
+            .output()
+            .await
+            .map(drop)
     }
 
     /// Loses so many of a hundred of the UDP datagrams that arrive at `port`, picked at random, and counts them.
@@ -212,32 +296,56 @@ exec "$@""#;
 
     /// What arrived since [`Host::lose`], and what of it was lost.
     pub(crate) async fn losses(&self) -> Result<(u64, u64)> {
-        let text = self.run("nft").args(["-j", "list", "counters", "table", "inet", "lossy"]).output().await?;
+        let text = self
+            .run("nft")
+            .args(["-j", "list", "counters", "table", "inet", "lossy"])
+            .output()
+            .await?;
         let listed: Value = serde_json::from_str(&text)?;
         let count = |name: &str| {
-            let mut counters = listed["nftables"].as_array()?.iter().map(|entry| &entry["counter"]);
+            let mut counters = listed["nftables"]
+                .as_array()?
+                .iter()
+                .map(|entry| &entry["counter"]);
             counters.find(|counter| counter["name"] == name)?["packets"].as_u64()
         };
-        count(ARRIVED).zip(count(LOST)).context("the counters are gone")
+        count(ARRIVED)
+            .zip(count(LOST))
+            .context("the counters are gone")
     }
 
     /// Bytes that have left this host so far, with IP's and TCP's headers as the kernel hands packets to the interface: it
     /// cuts large ones later, and what that adds is not in it.
     pub(crate) async fn left_bytes(&self) -> Result<u64> {
-        let text = self.run("ip").args(["-j", "-s", "link", "show", "dev", "eth0"]).output().await?;
+        let text = self
+            .run("ip")
+            .args(["-j", "-s", "link", "show", "dev", "eth0"])
+            .output()
+            .await?;
         let listed: Value = serde_json::from_str(&text)?;
-        listed[0]["stats64"]["tx"]["bytes"].as_u64().context("an interface that counts nothing")
+        listed[0]["stats64"]["tx"]["bytes"]
+            .as_u64()
+            .context("an interface that counts nothing")
     }
 
     /// Limits what leaves this host to `megabits` per second, so that a pull lasts long enough to be disturbed.
     pub(crate) async fn limit_egress(&self, megabits: u32) -> Result<()> {
-        self.run("tc").args(limited("eth0", megabits)).output().await.map(drop)
+        self.run("tc")
+            .args(limited("eth0", megabits))
+            .output()
+            .await
+            .map(drop)
     }
 
     /// Limits what leaves this host, and what arrives there, to `megabits` per second each.
     pub(crate) async fn limit(&self, megabits: u32) -> Result<()> {
         self.limit_egress(megabits).await?;
-        Run::new("tc").args(["-n", &self.router]).args(limited(&self.port, megabits)).output().await.map(drop)
+        Run::new("tc")
+            .args(["-n", &self.router])
+            .args(limited(&self.port, megabits))
+            .output()
+            .await
+            .map(drop)
     }
 }
 
@@ -248,13 +356,18 @@ pub(crate) fn seconds(bytes: u64, megabits: f64) -> f64 {
 
 /// [`Host::limit`] for several.
 pub(crate) async fn limit_all(hosts: impl IntoIterator<Item = &Host>, megabits: u32) -> Result<()> {
-    try_join_all(hosts.into_iter().map(|host| host.limit(megabits))).await.map(drop)
+    try_join_all(hosts.into_iter().map(|host| host.limit(megabits)))
+        .await
+        .map(drop)
 }
 
 /// Arguments of `tc` that limit what leaves a device.
 fn limited(device: &str, megabits: u32) -> Vec<String> {
     let rate = format!("{megabits}mbit");
-    let args = ["qdisc", "replace", "dev", device, "root", "tbf", "rate", &rate, "burst", "256kb", "latency", "50ms"];
+    let args = [
+        "qdisc", "replace", "dev", device, "root", "tbf", "rate", &rate, "burst", "256kb",
+        "latency", "50ms",
+    ];
     args.map(str::to_owned).to_vec()
 }
 
@@ -288,8 +401,12 @@ pub(crate) async fn remove_all(prefix: &str) -> Result<()> {
 }
 
 pub(crate) fn existing(prefix: &str) -> Vec<String> {
-    let Ok(entries) = std::fs::read_dir(NAMESPACES) else { return Vec::new() };
-    let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let Ok(entries) = std::fs::read_dir(NAMESPACES) else {
+        return Vec::new();
+    };
+    let names = entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok());
     names.filter(|name| name.starts_with(prefix)).collect()
 }
 
@@ -303,19 +420,37 @@ async fn empty(namespace: &str) -> Result<()> {
     // Again and again: a container's shim may start something while its daemon is being killed.
     let emptied = || async {
         let pids = ip(&["netns", "pids", namespace]).await.unwrap_or_default();
-        for pid in pids.split_whitespace().filter_map(|pid| pid.parse().ok()).filter_map(Pid::from_raw) {
+        for pid in pids
+            .split_whitespace()
+            .filter_map(|pid| pid.parse().ok())
+            .filter_map(Pid::from_raw)
+        {
             // It may have ended between the listing and now, which is what is wanted.
             let _ = kill_process(pid, Signal::KILL);
         }
         pids.trim().is_empty()
     };
-    wait_for(&format!("the processes of {namespace} to end"), KILL_DEADLINE, emptied).await
+    wait_for(
+        &format!("the processes of {namespace} to end"),
+        KILL_DEADLINE,
+        emptied,
+    )
+    .await
 }
 
 /// Sets a kernel parameter, by its path below /proc/sys, of one namespace.
 async fn set(namespace: &str, parameter: &str, value: &str) -> Result<()> {
-    let write = ["sh", "-c", r#"echo "$2" > "/proc/sys/$1""#, "sh", parameter, value];
-    let inside = Run::new("nsenter").arg(format!("--net={NAMESPACES}/{namespace}")).args(write);
+    let write = [
+        "sh",
+        "-c",
+        r#"echo "$2" > "/proc/sys/$1""#,
+        "sh",
+        parameter,
+        value,
+    ];
+    let inside = Run::new("nsenter")
+        .arg(format!("--net={NAMESPACES}/{namespace}"))
+        .args(write);
     inside.output().await.map(drop)
 }
 

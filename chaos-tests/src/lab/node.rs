@@ -24,7 +24,8 @@ pub(crate) const TOOLS: &[&str] = &["kubelet", "containerd", "ctr", "runc"];
 const AUTHORITIES: &str = "ssl/certs/ca-certificates.crt";
 
 /// Folders that are a node's own, below its directory and below /.
-const OWN: &str = "etc var/lib/cni var/lib/containerd var/lib/kubelet var/lib/darter var/log opt/containerd";
+const OWN: &str =
+    "etc var/lib/cni var/lib/containerd var/lib/kubelet var/lib/darter var/log opt/containerd";
 
 /// Puts a node's own folders ($1) where programs look for them. Each controller's cgroup $2 is the node's.
 const PREPARE: &str = r#"set -e
@@ -66,15 +67,24 @@ pub(crate) struct Node {
 
 impl Node {
     /// Makes a node whose containerd has the configuration `containerd`, and trusts `ca`. Nothing runs on it yet.
-    pub(crate) async fn new(world: &mut World, name: &str, containerd: &str, ca: &Path) -> Result<Self> {
+    pub(crate) async fn new(
+        world: &mut World,
+        name: &str,
+        containerd: &str,
+        ca: &Path,
+    ) -> Result<Self> {
         let host = world.host(name).await?;
         let etc = Etc::new(world, &host).await?;
         etc.write(CONFIG, containerd)?;
-        etc.write(AUTHORITIES, &(etc.read(AUTHORITIES)? + &fs::read_to_string(ca)?))?;
+        etc.write(
+            AUTHORITIES,
+            &(etc.read(AUTHORITIES)? + &fs::read_to_string(ca)?),
+        )?;
         let pods = format!("10.82.{}.0/24", host.address.octets()[3]);
         host.lead_to(&pods).await?;
         let addresses = json!({"type": "host-local", "ranges": [[{"subnet": pods}]], "routes": [{"dst": "0.0.0.0/0"}]});
-        let bridge = json!({"type": "bridge", "bridge": "cni0", "isGateway": true, "ipam": addresses});
+        let bridge =
+            json!({"type": "bridge", "bridge": "cni0", "isGateway": true, "ipam": addresses});
         let network = json!({"cniVersion": "0.4.0", "name": "lab", "plugins": [bridge]});
         etc.write("cni/net.d/10-lab.conflist", &network.to_string())?;
 
@@ -82,19 +92,37 @@ impl Node {
         std::os::unix::fs::symlink(etc.folder(), dir.join("etc"))?;
         let cgroup = format!("darter-lab-{}-{name}", std::process::id());
         let log = world.log(&format!("{name}-files"));
-        let run = host.run("unshare").args(["--mount", "--propagation", "private", "sh", "-c", PREPARE, "sh"]);
-        let mut files = Daemon::start("the node's files", run.arg(&dir).args([&cgroup, OWN]), &log)?;
+        let run = host.run("unshare").args([
+            "--mount",
+            "--propagation",
+            "private",
+            "sh",
+            "-c",
+            PREPARE,
+            "sh",
+        ]);
+        let mut files =
+            Daemon::start("the node's files", run.arg(&dir).args([&cgroup, OWN]), &log)?;
         let ready = || async { fs::read_to_string(&log).is_ok_and(|log| log.contains("ready")) };
         let waited = wait_for("the node's files", START_DEADLINE, ready).await;
         files.check()?;
         waited?;
-        Ok(Self { host, etc, files, cgroup, containerd: None, kubelet: None })
+        Ok(Self {
+            host,
+            etc,
+            files,
+            cgroup,
+            containerd: None,
+            kubelet: None,
+        })
     }
 
     /// A program on the node, which sees its files.
     pub(crate) fn run(&self, program: &str) -> Run {
         let files = self.files.pid.as_raw_nonzero().to_string();
-        Run::new("nsenter").args(["--target", &files, "--mount", "--net"]).arg(program)
+        Run::new("nsenter")
+            .args(["--target", &files, "--mount", "--net"])
+            .arg(program)
     }
 
     /// Starts containerd, or starts it anew.
@@ -112,8 +140,16 @@ impl Node {
     }
 
     /// Has the node join the cluster. `taint` is the key of one that it begins with.
-    pub(crate) async fn join(&mut self, world: &World, cluster: &Kubernetes, taint: Option<&str>) -> Result<()> {
-        let taints: Vec<_> = taint.into_iter().map(|key| json!({"key": key, "effect": "NoSchedule"})).collect();
+    pub(crate) async fn join(
+        &mut self,
+        world: &World,
+        cluster: &Kubernetes,
+        taint: Option<&str>,
+    ) -> Result<()> {
+        let taints: Vec<_> = taint
+            .into_iter()
+            .map(|key| json!({"key": key, "effect": "NoSchedule"}))
+            .collect();
         let config = json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
             "authentication": {"anonymous": {"enabled": true}, "webhook": {"enabled": false}},
@@ -124,28 +160,48 @@ impl Node {
             "evictionHard": {"memory.available": "50Mi", "nodefs.available": "1%", "imagefs.available": "1%"},
             "imageGCHighThresholdPercent": 100, "failSwapOn": false, "registerWithTaints": taints,
         });
-        self.etc.write("kubernetes/kubelet.yaml", &config.to_string())?;
+        self.etc
+            .write("kubernetes/kubelet.yaml", &config.to_string())?;
         let name = format!("{}-kubelet", self.host.name);
-        let run = self.run("kubelet").arg("--config=/etc/kubernetes/kubelet.yaml");
+        let run = self
+            .run("kubelet")
+            .arg("--config=/etc/kubernetes/kubelet.yaml");
         let run = run.arg(format!("--kubeconfig={}", cluster.admin().display()));
         let run = run.arg(format!("--node-ip={}", self.host.address));
         let run = run.arg(format!("--hostname-override={}", self.host.name));
         self.kubelet = Some(Daemon::start(&name, run, &world.log(&name))?);
         let is_ready = || async {
             let ready = "jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
-            let asked = cluster.kubectl(&["get", "node", &self.host.name, "-o", ready]).output().await;
+            let asked = cluster
+                .kubectl(&["get", "node", &self.host.name, "-o", ready])
+                .output()
+                .await;
             asked.is_ok_and(|status| status == "True")
         };
-        wait_for(&format!("node {} to be ready", self.host.name), START_DEADLINE, is_ready).await
+        wait_for(
+            &format!("node {} to be ready", self.host.name),
+            START_DEADLINE,
+            is_ready,
+        )
+        .await
     }
 
     /// Ends the node as a loss of power does, and removes its cgroups.
     pub(crate) async fn end(mut self) -> Result<()> {
-        for daemon in [self.kubelet.take(), self.containerd.take()].into_iter().flatten() {
+        for daemon in [self.kubelet.take(), self.containerd.take()]
+            .into_iter()
+            .flatten()
+        {
             daemon.kill().await?;
         }
         self.host.kill_all().await?;
-        let clear = || async { Run::new("sh").args(["-c", CLEAR, "sh", &self.cgroup]).output().await.is_ok() };
+        let clear = || async {
+            Run::new("sh")
+                .args(["-c", CLEAR, "sh", &self.cgroup])
+                .output()
+                .await
+                .is_ok()
+        };
         wait_for("the node's cgroups to be empty", START_DEADLINE, clear).await
     }
 }

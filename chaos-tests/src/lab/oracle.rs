@@ -45,7 +45,11 @@ impl ColdPull {
             "peers sent a node {:.3} x the image, at least {peer_share_min:.3} is wanted: {self:?}",
             self.peer_share()
         );
-        ensure!(self.fallbacks == 0, "{} fallbacks in an undisturbed pull: {self:?}", self.fallbacks);
+        ensure!(
+            self.fallbacks == 0,
+            "{} fallbacks in an undisturbed pull: {self:?}",
+            self.fallbacks
+        );
         Ok(())
     }
 }
@@ -59,7 +63,12 @@ mod tests {
     use super::*;
 
     fn good() -> ColdPull {
-        ColdPull { image_bytes: 300, registry_bytes: 303, peer_bytes: vec![200, 210, 187], fallbacks: 0 }
+        ColdPull {
+            image_bytes: 300,
+            registry_bytes: 303,
+            peer_bytes: vec![200, 210, 187],
+            fallbacks: 0,
+        }
     }
 
     #[test]
@@ -69,8 +78,29 @@ mod tests {
 
     #[test]
     fn refuses_too_much_from_the_registry_too_little_from_peers_and_fallbacks() {
-        assert!(ColdPull { registry_bytes: 316, ..good() }.check().is_err());
-        assert!(ColdPull { peer_bytes: vec![200, 200, 150], ..good() }.check().is_err());
-        assert!(ColdPull { fallbacks: 1, ..good() }.check().is_err());
+        assert!(
+            ColdPull {
+                registry_bytes: 316,
+                ..good()
+            }
+            .check()
+            .is_err()
+        );
+        assert!(
+            ColdPull {
+                peer_bytes: vec![200, 200, 150],
+                ..good()
+            }
+            .check()
+            .is_err()
+        );
+        assert!(
+            ColdPull {
+                fallbacks: 1,
+                ..good()
+            }
+            .check()
+            .is_err()
+        );
     }
 }

@@ -40,29 +40,51 @@ impl Origin {
     pub(crate) async fn start(world: &mut World, image: &Image) -> Result<Self> {
         let host = world.host("origin").await?;
         let address = SocketAddr::from((host.address, PORT));
-        let run = host.run_inside("origin")?.arg(address.to_string()).arg(&image.layout);
+        let run = host
+            .run_inside("origin")?
+            .arg(address.to_string())
+            .arg(&image.layout);
         let daemon = Daemon::start("origin", run, &world.log("origin"))?;
-        let origin = Self { host, name: address.to_string(), _daemon: daemon };
-        wait_for("the origin to answer", START_DEADLINE, || async { origin.sent().await.is_ok() }).await?;
+        let origin = Self {
+            host,
+            name: address.to_string(),
+            _daemon: daemon,
+        };
+        wait_for("the origin to answer", START_DEADLINE, || async {
+            origin.sent().await.is_ok()
+        })
+        .await?;
         Ok(origin)
     }
 
     /// How agents reach it.
     pub(crate) fn route(&self) -> Route<'_> {
-        Route { name: &self.name, ca: None, proxy: None }
+        Route {
+            name: &self.name,
+            ca: None,
+            proxy: None,
+        }
     }
 
     /// What was sent so far, by digest, responses still under way included.
     pub(crate) async fn sent(&self) -> Result<BTreeMap<String, Vec<Response>>> {
         let url = format!("http://{}{}", self.name, serve::LEDGER_PATH);
-        let text = self.host.run("curl").args(["-sS", "--fail", "--max-time", "5", &url]).output().await?;
+        let text = self
+            .host
+            .run("curl")
+            .args(["-sS", "--fail", "--max-time", "5", &url])
+            .output()
+            .await?;
         serde_json::from_str(&text).context("not a ledger")
     }
 
     /// How often the bytes of these blobs were sent, all together.
     pub(crate) async fn covered(&self, blobs: &[Blob]) -> Result<Coverage> {
         let sent = self.sent().await?;
-        let each = blobs.iter().filter_map(|blob| sent.get(&blob.digest)).map(|responses| Coverage::of(responses));
+        let each = blobs
+            .iter()
+            .filter_map(|blob| sent.get(&blob.digest))
+            .map(|responses| Coverage::of(responses));
         Ok(each.fold(Coverage::default(), |all, one| Coverage {
             sent_bytes: all.sent_bytes + one.sent_bytes,
             distinct_bytes: all.distinct_bytes + one.distinct_bytes,

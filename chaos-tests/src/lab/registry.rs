@@ -113,8 +113,7 @@ impl Registry {
             None
         } else {
             let certificates = RegistryCertificates::generate(&dir, &[host.address])?;
-            config["http"]["tls"] =
-                serde_json::json!({"certificate": certificates.certificate, "key": certificates.key});
+            config["http"]["tls"] = serde_json::json!({"certificate": certificates.certificate, "key": certificates.key});
             Some(certificates.ca)
         };
         if access == Access::Password {
@@ -126,9 +125,18 @@ impl Registry {
         let config_file = dir.join("config.yml");
         fs::write(&config_file, config.to_string())?;
         let log = world.log("registry");
-        let daemon =
-            Daemon::start("docker-registry", host.run("docker-registry").arg("serve").arg(&config_file), &log)?;
-        let registry = Self { host, name, ca, log, daemon };
+        let daemon = Daemon::start(
+            "docker-registry",
+            host.run("docker-registry").arg("serve").arg(&config_file),
+            &log,
+        )?;
+        let registry = Self {
+            host,
+            name,
+            ca,
+            log,
+            daemon,
+        };
         let listening = || async { registry.answers(&registry.host).await };
         wait_for("the registry to answer", START_DEADLINE, listening).await?;
         Ok(registry)
@@ -136,7 +144,11 @@ impl Registry {
 
     /// How it is reached past all agents.
     pub(crate) fn route(&self) -> Route<'_> {
-        Route { name: &self.name, ca: self.ca.as_deref(), proxy: None }
+        Route {
+            name: &self.name,
+            ca: self.ca.as_deref(),
+            proxy: None,
+        }
     }
 
     /// An image's name in this registry.
@@ -148,7 +160,10 @@ impl Registry {
     pub(crate) async fn answers(&self, from: &Host) -> bool {
         let curl = from.run("curl").args(["-sS", "--max-time", "2"]);
         let curl = match &self.ca {
-            Some(ca) => curl.arg("--cacert").arg(ca).arg(format!("https://{}/v2/", self.name)),
+            Some(ca) => curl
+                .arg("--cacert")
+                .arg(ca)
+                .arg(format!("https://{}/v2/", self.name)),
             None => curl.arg(format!("http://{}/v2/", self.name)),
         };
         curl.output().await.is_ok()
@@ -182,10 +197,16 @@ impl Registry {
 }
 
 fn count(log: &str) -> Sent {
-    let mut sent = Sent { blob_bytes: 0, requests: COUNTED.map(|kind| (kind, 0)).into() };
+    let mut sent = Sent {
+        blob_bytes: 0,
+        requests: COUNTED.map(|kind| (kind, 0)).into(),
+    };
     let mut count = |kind| *sent.requests.entry(kind).or_default() += 1;
     // The last line may be half written.
-    for line in log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok()) {
+    for line in log
+        .lines()
+        .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
+    {
         let text = |key: &str| line[key].as_str().unwrap_or_default();
         // A request without sufficient credentials ends here, in version 2.8 without a line about its answer.
         if text("msg").starts_with("error authorizing context") {
@@ -194,7 +215,9 @@ fn count(log: &str) -> Sent {
         }
         // "response completed", or "response completed with error" for 4xx and 5xx. Lines about the same request from
         // inside a handler carry no size.
-        let Some(bytes) = line["http.response.written"].as_u64() else { continue };
+        let Some(bytes) = line["http.response.written"].as_u64() else {
+            continue;
+        };
         let status = line["http.response.status"].as_u64().unwrap_or_default();
         let kind = kind(text("http.request.method"), text("http.request.uri"));
         count(kind);
@@ -209,7 +232,10 @@ fn count(log: &str) -> Sent {
 fn kind(method: &str, uri: &str) -> &'static str {
     let path = uri.split('?').next().unwrap_or_default();
     let mut segments = path.rsplit('/');
-    let (reference, of) = (segments.next().unwrap_or_default(), segments.next().unwrap_or_default());
+    let (reference, of) = (
+        segments.next().unwrap_or_default(),
+        segments.next().unwrap_or_default(),
+    );
     // aria2 escapes the colon.
     let is_digest = reference.contains(':') || reference.to_ascii_lowercase().contains("%3a");
     match (method, of, is_digest) {
@@ -255,8 +281,14 @@ mod tests {
         ];
         let sent = count(&log.join("\n"));
         assert_eq!(sent.blob_bytes, 15);
-        assert_eq!(COUNTED.map(|kind| sent.requests[kind]), [1, 1, 1, 1, 2, 1, 2, 1, 3, 1]);
+        assert_eq!(
+            COUNTED.map(|kind| sent.requests[kind]),
+            [1, 1, 1, 1, 2, 1, 2, 1, 3, 1]
+        );
         let nothing = sent.clone().since(&sent);
-        assert_eq!((nothing.blob_bytes, nothing.requests.values().sum::<u64>()), (0, 0));
+        assert_eq!(
+            (nothing.blob_bytes, nothing.requests.values().sum::<u64>()),
+            (0, 0)
+        );
     }
 }

@@ -22,7 +22,11 @@ pub(crate) async fn run(filter: &str, darter: &Path) -> Result<ExitCode> {
     let skips_fail = std::env::var_os("CI").is_some_and(|value| value == "true" || value == "1");
     let (mut passed, mut failed, mut skipped) = (0, 0, 0);
     let on_demand = if filter.is_empty() { &[] } else { ON_DEMAND };
-    for case in CASES.iter().chain(on_demand).filter(|case| case.name.contains(filter)) {
+    for case in CASES
+        .iter()
+        .chain(on_demand)
+        .filter(|case| case.name.contains(filter))
+    {
         if let Some(reason) = missing(case, darter) {
             skipped += 1;
             println!("lab {} ... skipped: {reason}", case.name);
@@ -49,7 +53,11 @@ pub(crate) async fn run(filter: &str, darter: &Path) -> Result<ExitCode> {
     }
     println!("{passed} passed, {failed} failed, {skipped} skipped");
     let bad = failed > 0 || passed + skipped == 0 || (skips_fail && skipped > 0);
-    Ok(if bad { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if bad {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 /// Why a case cannot be run on this machine.
@@ -61,5 +69,7 @@ fn missing(case: &Case, darter: &Path) -> Option<String> {
         return Some(format!("there is no {}", darter.display()));
     }
     let mut tools = TOOLS.iter().chain(case.tools);
-    tools.find(|tool| !installed(tool)).map(|tool| format!("{tool} is not installed"))
+    tools
+        .find(|tool| !installed(tool))
+        .map(|tool| format!("{tool} is not installed"))
 }

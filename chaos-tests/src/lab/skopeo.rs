@@ -43,7 +43,8 @@ pub(crate) async fn push(
     image: &Image,
     name: &str,
 ) -> Result<()> {
-    let run = copy(world, host, route, credentials, "dest")?.arg(format!("oci:{}:latest", image.layout.display()));
+    let run = copy(world, host, route, credentials, "dest")?
+        .arg(format!("oci:{}:latest", image.layout.display()));
     run.arg(format!("docker://{name}")).output().await.map(drop)
 }
 
@@ -59,9 +60,15 @@ pub(crate) async fn pull(
     let target = world.directory(&format!("{}-skopeo", host.name))?;
     let _ = fs::remove_dir_all(&target);
     let finished = pull_to(world, host, route, credentials, name, &target).await?;
-    ensure!(finished.code == 0, "skopeo ended with {}: {}", finished.code, finished.stderr);
+    ensure!(
+        finished.code == 0,
+        "skopeo ended with {}: {}",
+        finished.code,
+        finished.stderr
+    );
     for blob in &image.blobs {
-        blob.verify(&target.join(blob.digest.trim_start_matches("sha256:"))).context("what skopeo wrote")?;
+        blob.verify(&target.join(blob.digest.trim_start_matches("sha256:")))
+            .context("what skopeo wrote")?;
     }
     fs::remove_dir_all(&target).context("cannot remove what skopeo pulled")
 }
@@ -80,11 +87,23 @@ pub(crate) async fn pull_to(
 }
 
 /// `skopeo copy` with options for its `end`, `src` or `dest`, that is the registry.
-fn copy(world: &World, host: &Host, route: Route<'_>, credentials: Credentials, end: &str) -> Result<Run> {
+fn copy(
+    world: &World,
+    host: &Host,
+    route: Route<'_>,
+    credentials: Credentials,
+    end: &str,
+) -> Result<Run> {
     // Of its own, so that neither the user's logins nor the user's policy play a part.
     let home = world.directory("skopeo-home")?;
-    let run = host.run("skopeo").env("HOME", &home).env("XDG_RUNTIME_DIR", &home).env("TMPDIR", &home);
-    let mut run = run.args(["--insecure-policy", "copy", "--quiet", "--preserve-digests"]).within(PULL_DEADLINE);
+    let run = host
+        .run("skopeo")
+        .env("HOME", &home)
+        .env("XDG_RUNTIME_DIR", &home)
+        .env("TMPDIR", &home);
+    let mut run = run
+        .args(["--insecure-policy", "copy", "--quiet", "--preserve-digests"])
+        .within(PULL_DEADLINE);
     if let Some(proxy) = route.proxy {
         run = run.env("HTTPS_PROXY", proxy);
     }
@@ -92,7 +111,8 @@ fn copy(world: &World, host: &Host, route: Route<'_>, credentials: Credentials, 
         Some(ca) => {
             // Any `*.crt` in the directory is trusted.
             let trusted = world.directory(&format!("{}-trust", host.name))?;
-            fs::copy(ca, trusted.join("ca.crt")).context("cannot copy the certificate authority")?;
+            fs::copy(ca, trusted.join("ca.crt"))
+                .context("cannot copy the certificate authority")?;
             run.arg(format!("--{end}-cert-dir")).arg(trusted)
         }
         None => run.arg(format!("--{end}-tls-verify=false")),

@@ -17,19 +17,35 @@ use super::netns::Host;
 use super::world::World;
 
 /// Programs that it takes, beyond those of the lab.
-pub(crate) const TOOLS: &[&str] = &["systemd", "systemctl", "systemd-sysusers", "journalctl", "mount", "pivot_root"];
+pub(crate) const TOOLS: &[&str] = &[
+    "systemd",
+    "systemctl",
+    "systemd-sysusers",
+    "journalctl",
+    "mount",
+    "pivot_root",
+];
 
 pub(crate) const SERVICE: &str = "darter.service";
 
 /// What is installed, under the names that `deploy/systemd/README.md` gives.
 const UNITS: [(&str, &str); 2] = [
-    ("darter.service", include_str!("../../../deploy/systemd/darter.service")),
-    ("darter-proxy.socket", include_str!("../../../deploy/systemd/darter-proxy.socket")),
+    (
+        "darter.service",
+        include_str!("../../../deploy/systemd/darter.service"),
+    ),
+    (
+        "darter-proxy.socket",
+        include_str!("../../../deploy/systemd/darter-proxy.socket"),
+    ),
 ];
 const SYSUSERS: &str = include_str!("../../../deploy/systemd/darter.sysusers.conf");
 
 /// All that is started.
-const TARGET: (&str, &str) = ("lab.target", "[Unit]\nRequires=darter-proxy.socket darter.service\n");
+const TARGET: (&str, &str) = (
+    "lab.target",
+    "[Unit]\nRequires=darter-proxy.socket darter.service\n",
+);
 
 /// Whose TLS the agent ends. Nobody asks for it.
 const REGISTRY: &str = "registry.example.org";
@@ -114,20 +130,43 @@ impl Systemd {
         fs::write(sysusers.join("darter.conf"), SYSUSERS)?;
         let advertise = host.address.to_string();
         // JSON is YAML too. A machine with a full disk may still run the lab.
-        let hijack = json!({"cert": "/etc/darter/ca.crt", "key": "/etc/darter/ca.key", "hosts": [REGISTRY]});
+        let hijack =
+            json!({"cert": "/etc/darter/ca.crt", "key": "/etc/darter/ca.key", "hosts": [REGISTRY]});
         let config = json!({
             "node": {"advertise": advertise}, "cache": {"min_free": "1%"}, "discovery": [], "hijack": hijack
         });
         fs::write(etc.join("config.yaml"), config.to_string())?;
         fs::copy(super::cluster::secret(world).await?, etc.join("secret"))?;
         // As root, as the README has it.
-        Run::new(&world.darter).args(["gen-ca", "--hosts", REGISTRY, "--out"]).arg(&etc).output().await?;
+        Run::new(&world.darter)
+            .args(["gen-ca", "--hosts", REGISTRY, "--out"])
+            .arg(&etc)
+            .output()
+            .await?;
 
         let cgroup = format!("darter-lab-{}", std::process::id());
-        let run = host.run("unshare").args(["--mount", "--propagation", "private", "sh", "-c", ENTER, "sh"]).arg(&dir);
-        let run = run.args([&cgroup, "sh", "-c", BOOT, "sh"]).arg(&dir).arg(&world.darter);
+        let run = host
+            .run("unshare")
+            .args([
+                "--mount",
+                "--propagation",
+                "private",
+                "sh",
+                "-c",
+                ENTER,
+                "sh",
+            ])
+            .arg(&dir);
+        let run = run
+            .args([&cgroup, "sh", "-c", BOOT, "sh"])
+            .arg(&dir)
+            .arg(&world.darter);
         let daemon = Daemon::start("systemd", run, &world.log("systemd"))?;
-        let mut systemd = Self { daemon, dir, cgroup };
+        let mut systemd = Self {
+            daemon,
+            dir,
+            cgroup,
+        };
         if let Err(error) = systemd.wait_for_service().await {
             let journal = systemd.journal().await;
             systemd.stop().await?;
@@ -137,7 +176,11 @@ impl Systemd {
     }
 
     async fn wait_for_service(&mut self) -> Result<()> {
-        let runs = || async { self.show("SubState").await.is_ok_and(|state| state == "running") };
+        let runs = || async {
+            self.show("SubState")
+                .await
+                .is_ok_and(|state| state == "running")
+        };
         let waited = wait_for("the service to run", BOOT_DEADLINE, runs).await;
         self.daemon.check()?;
         waited
@@ -147,28 +190,52 @@ impl Systemd {
     pub(crate) fn run(&self, program: &str) -> Result<Run> {
         let parent = self.daemon.pid.as_raw_nonzero();
         let child = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
-        let child = child.split_whitespace().next().context("systemd does not run")?;
+        let child = child
+            .split_whitespace()
+            .next()
+            .context("systemd does not run")?;
         let all = ["--mount", "--pid", "--uts", "--ipc", "--cgroup", "--net"];
-        Ok(Run::new("nsenter").args(["--target", child]).args(all).arg(program))
+        Ok(Run::new("nsenter")
+            .args(["--target", child])
+            .args(all)
+            .arg(program))
     }
 
     pub(crate) async fn show(&self, property: &str) -> Result<String> {
-        let value = self.run("systemctl")?.args(["show", "--value", "--property", property, SERVICE]).output().await?;
+        let value = self
+            .run("systemctl")?
+            .args(["show", "--value", "--property", property, SERVICE])
+            .output()
+            .await?;
         Ok(value.trim().to_owned())
     }
 
     /// What the service and systemd about it have said last.
     pub(crate) async fn journal(&self) -> String {
-        let shown =
-            async { self.run("journalctl")?.args(["--no-pager", "--lines", "20", "--unit", SERVICE]).output().await };
-        shown.await.unwrap_or_else(|error| format!("no journal: {error:#}"))
+        let shown = async {
+            self.run("journalctl")?
+                .args(["--no-pager", "--lines", "20", "--unit", SERVICE])
+                .output()
+                .await
+        };
+        shown
+            .await
+            .unwrap_or_else(|error| format!("no journal: {error:#}"))
     }
 
     /// Ends it and everything that it runs, as when a machine loses power, and removes its cgroups.
     pub(crate) async fn stop(self) -> Result<()> {
         self.daemon.kill().await?;
         let clear = || async {
-            let run = Run::new("unshare").args(["--mount", "--propagation", "private", "sh", "-c", CLEAR, "sh"]);
+            let run = Run::new("unshare").args([
+                "--mount",
+                "--propagation",
+                "private",
+                "sh",
+                "-c",
+                CLEAR,
+                "sh",
+            ]);
             run.arg(&self.dir).arg(&self.cgroup).output().await.is_ok()
         };
         // The last processes end a moment after the first.

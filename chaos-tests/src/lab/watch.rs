@@ -26,7 +26,9 @@ pub(crate) struct Watch {
 impl Watch {
     /// Plugs it in.
     pub(crate) async fn new(world: &mut World) -> Result<Self> {
-        Ok(Self { host: world.host("watch").await? })
+        Ok(Self {
+            host: world.host("watch").await?,
+        })
     }
 
     /// What agents to be watched must have in their config: others can reach their admin port.
@@ -37,12 +39,25 @@ impl Watch {
     /// What each of the agents that run counts at the moment; an error unless all answer.
     pub(crate) async fn metrics(&self, agents: &[Agent]) -> Result<Vec<Metrics>> {
         let running: Vec<&Agent> = agents.iter().filter(|agent| agent.is_running()).collect();
-        let urls = running.iter().map(|agent| format!("http://{}:{ADMIN_PORT}/metrics", agent.host.address));
-        let curl: Run = self.host.run("curl").args(["-sS", "--fail", "--fail-early", "--max-time", ANSWER_SECONDS]);
+        let urls = running
+            .iter()
+            .map(|agent| format!("http://{}:{ADMIN_PORT}/metrics", agent.host.address));
+        let curl: Run = self.host.run("curl").args([
+            "-sS",
+            "--fail",
+            "--fail-early",
+            "--max-time",
+            ANSWER_SECONDS,
+        ]);
         let text = curl.args(urls).output().await?;
         let mut answers: Vec<&str> = text.split(END).collect();
         answers.pop();
-        ensure!(answers.len() == running.len(), "{} agents run and {} answered", running.len(), answers.len());
+        ensure!(
+            answers.len() == running.len(),
+            "{} agents run and {} answered",
+            running.len(),
+            answers.len()
+        );
         Ok(answers.into_iter().map(Metrics::parse).collect())
     }
 
@@ -56,7 +71,11 @@ impl Watch {
         limit: Duration,
     ) -> Result<Duration> {
         let counts = |now: &Metrics| now.total("darter_members") == members as u64;
-        let all = || async { self.metrics(agents).await.is_ok_and(|all| all.iter().all(counts)) };
+        let all = || async {
+            self.metrics(agents)
+                .await
+                .is_ok_and(|all| all.iter().all(counts))
+        };
         let what = format!("{members} members on all agents");
         let waited = wait_for(&what, limit.saturating_sub(since.elapsed()), all).await;
         let took = since.elapsed();
@@ -65,7 +84,10 @@ impl Watch {
             let seen: Vec<u64> = seen.iter().map(|now| now.total("darter_members")).collect();
             return Err(error.context(format!("after {took:.1?} they count {seen:?}")));
         }
-        ensure!(took <= limit, "{what} took {took:.1?}, which is more than {limit:?}");
+        ensure!(
+            took <= limit,
+            "{what} took {took:.1?}, which is more than {limit:?}"
+        );
         Ok(took)
     }
 }

@@ -34,11 +34,19 @@ impl World {
     pub(crate) async fn new(darter: &Path, congestion: &str) -> Result<Self> {
         let prefix = format!("{PREFIX}{}", std::process::id());
         let dir = std::env::temp_dir().join(&prefix);
-        ensure!(dir.as_os_str().len() <= DIRECTORY_MAX_BYTES, "{} is too long for sockets: set TMPDIR", dir.display());
+        ensure!(
+            dir.as_os_str().len() <= DIRECTORY_MAX_BYTES,
+            "{} is too long for sockets: set TMPDIR",
+            dir.display()
+        );
         std::fs::create_dir(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
         std::fs::write(dir.join(MARK), "")?;
         let network = Network::new(&prefix, congestion).await?;
-        Ok(Self { dir, network, darter: darter.to_owned() })
+        Ok(Self {
+            dir,
+            network,
+            darter: darter.to_owned(),
+        })
     }
 
     pub(crate) async fn host(&mut self, name: &str) -> Result<Host> {
@@ -85,7 +93,9 @@ pub(crate) async fn live<T>(
 /// Lets something run that makes worlds, and clears up: before it what earlier runs have left, and after Ctrl-C or SIGTERM.
 pub(crate) async fn clearing_up(run: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     if rustix::process::geteuid().is_root() {
-        remove_abandoned().await.context("cannot clear up after an earlier lab")?;
+        remove_abandoned()
+            .await
+            .context("cannot clear up after an earlier lab")?;
     }
     tokio::select! {
         ended = run => ended,
@@ -100,8 +110,10 @@ pub(crate) async fn clearing_up(run: impl Future<Output = Result<ExitCode>>) -> 
 
 /// Ends with Ctrl-C or SIGTERM; never where neither can be listened for.
 async fn interrupted() {
-    let (Ok(mut interrupt), Ok(mut terminate)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
-    else {
+    let (Ok(mut interrupt), Ok(mut terminate)) = (
+        signal(SignalKind::interrupt()),
+        signal(SignalKind::terminate()),
+    ) else {
         return std::future::pending().await;
     };
     tokio::select! {
@@ -113,7 +125,9 @@ async fn interrupted() {
 /// Paths of the logs that this process's world holds at the moment.
 fn logs() -> Vec<PathBuf> {
     let dir = std::env::temp_dir().join(format!("{PREFIX}{}", std::process::id()));
-    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return Vec::new();
+    };
     let mut logs: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     logs.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
     logs.sort();
@@ -129,10 +143,24 @@ async fn remove() -> Result<()> {
 async fn remove_abandoned() -> Result<()> {
     let mut names = netns::existing(PREFIX);
     if let Ok(entries) = std::fs::read_dir(std::env::temp_dir()) {
-        let entries = entries.filter(|entry| entry.as_ref().is_ok_and(|entry| entry.path().join(MARK).is_file()));
-        names.extend(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
+        let entries = entries.filter(|entry| {
+            entry
+                .as_ref()
+                .is_ok_and(|entry| entry.path().join(MARK).is_file())
+        });
+        names.extend(
+            entries
+                .flatten()
+                .filter_map(|entry| entry.file_name().into_string().ok()),
+        );
     }
-    let owners = names.iter().filter_map(|name| name.strip_prefix(PREFIX)?.split('-').next()?.parse::<u32>().ok());
+    let owners = names.iter().filter_map(|name| {
+        name.strip_prefix(PREFIX)?
+            .split('-')
+            .next()?
+            .parse::<u32>()
+            .ok()
+    });
     let owners: std::collections::BTreeSet<u32> = owners.collect();
     for owner in owners {
         if !Path::new(&format!("/proc/{owner}")).exists() {
@@ -146,7 +174,11 @@ async fn remove_of(owner: u32) -> Result<()> {
     // With the dash, so that process 12 does not clear up after process 123.
     let network = netns::remove_all(&format!("{PREFIX}{owner}-")).await;
     let dir = std::env::temp_dir().join(format!("{PREFIX}{owner}"));
-    let files = if dir.join(MARK).is_file() { std::fs::remove_dir_all(&dir) } else { Ok(()) };
+    let files = if dir.join(MARK).is_file() {
+        std::fs::remove_dir_all(&dir)
+    } else {
+        Ok(())
+    };
     network?;
     files.with_context(|| format!("cannot remove {}", dir.display()))
 }

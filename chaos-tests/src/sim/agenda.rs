@@ -57,7 +57,14 @@ impl Agenda {
     /// Puts an event in.
     pub fn put(&mut self, at: Nanos, event: Event) {
         self.made += 1;
-        let (entry, moment) = (Entry { at, number: self.made, event }, at >> MOMENT_BITS);
+        let (entry, moment) = (
+            Entry {
+                at,
+                number: self.made,
+                event,
+            },
+            at >> MOMENT_BITS,
+        );
         if moment <= self.moment {
             self.present.push(entry);
         } else if moment < self.moment + RING {
@@ -72,11 +79,19 @@ impl Agenda {
     pub fn take(&mut self) -> Option<(Nanos, Event)> {
         while self.present.is_empty() {
             let far = self.far.peek().map(|entry| entry.at >> MOMENT_BITS);
-            self.moment = if self.in_ring > 0 { self.moment + 1 } else { far? };
+            self.moment = if self.in_ring > 0 {
+                self.moment + 1
+            } else {
+                far?
+            };
             let slot = &mut self.ring[(self.moment % RING) as usize];
             self.in_ring -= slot.len();
             self.present.extend(slot.drain(..));
-            while self.far.peek().is_some_and(|entry| entry.at >> MOMENT_BITS <= self.moment) {
+            while self
+                .far
+                .peek()
+                .is_some_and(|entry| entry.at >> MOMENT_BITS <= self.moment)
+            {
                 self.present.extend(self.far.pop());
             }
         }
@@ -124,16 +139,32 @@ mod tests {
         let mut at_same_time = Vec::new();
         for step in 0..20_000u32 {
             for _ in 0..rng.random_range(0..if step < 10_000 { 4 } else { 2 }) {
-                let delay = [0, 7, 500_000, 100 * MILLISECOND, 134 * MILLISECOND, 3 * SECOND, 90 * SECOND];
-                agenda.put(now + delay[rng.random_range(0..delay.len())], Event::Join(put));
+                let delay = [
+                    0,
+                    7,
+                    500_000,
+                    100 * MILLISECOND,
+                    134 * MILLISECOND,
+                    3 * SECOND,
+                    90 * SECOND,
+                ];
+                agenda.put(
+                    now + delay[rng.random_range(0..delay.len())],
+                    Event::Join(put),
+                );
                 put += 1;
             }
-            let Some((at, Event::Join(number))) = agenda.take() else { continue };
+            let Some((at, Event::Join(number))) = agenda.take() else {
+                continue;
+            };
             assert!(at >= now, "{at} after {now}");
             if at > now {
                 at_same_time.clear();
             }
-            assert!(at_same_time.last().is_none_or(|before| *before < number), "{number} before {at_same_time:?}");
+            assert!(
+                at_same_time.last().is_none_or(|before| *before < number),
+                "{number} before {at_same_time:?}"
+            );
             at_same_time.push(number);
             (now, taken) = (at, taken + 1);
         }

@@ -22,8 +22,11 @@ impl World {
             return self.hold(node);
         }
         let now = self.instant();
-        let manifest: Vec<(TaskId, u64)> =
-            self.layers.iter().map(|layer| (layer.id, layer.geometry.length())).collect();
+        let manifest: Vec<(TaskId, u64)> = self
+            .layers
+            .iter()
+            .map(|layer| (layer.id, layer.geometry.length()))
+            .collect();
         self.nodes[node as usize].ahead.listed((), &manifest, now);
         self.read_on(node);
         self.after(PULSE, Event::Pulse(node));
@@ -41,7 +44,9 @@ impl World {
             let this = &self.nodes[node as usize];
             if let Some(home) = this.ranked(&self.ranks, layer).next() {
                 let request = RegisterRequest::new(id, Some(geometry), Some(have));
-                let _ = self.cores[plan::number(home) as usize].home().register(this.id, request, now);
+                let _ = self.cores[plan::number(home) as usize]
+                    .home()
+                    .register(this.id, request, now);
             }
         }
         self.after(PULSE, Event::Pulse(node));
@@ -52,7 +57,11 @@ impl World {
         let (now, instant, layers) = (self.now, self.instant(), self.layers.len());
         loop {
             let this = &self.nodes[node as usize];
-            let reading = this.pulls.iter().filter(|pull| pull.reading.is_some()).count();
+            let reading = this
+                .pulls
+                .iter()
+                .filter(|pull| pull.reading.is_some())
+                .count();
             if this.asked == layers || reading >= usize::from(self.scenario.readers) {
                 break;
             }
@@ -61,8 +70,12 @@ impl World {
             let this = &mut self.nodes[node as usize];
             this.asked += 1;
             let pull = &mut this.pulls[layer as usize];
-            pull.asked = this.ahead.asked(&(), self.layers[layer as usize].id, true, (), instant);
-            let Some(have) = self.task(node, layer).map(Task::have) else { return };
+            pull.asked = this
+                .ahead
+                .asked(&(), self.layers[layer as usize].id, true, (), instant);
+            let Some(have) = self.task(node, layer).map(Task::have) else {
+                return;
+            };
             let (piece, complete) = (have.prefix(), have.is_full());
             if piece > 0 {
                 self.given(node, layer);
@@ -101,24 +114,37 @@ impl World {
     fn read_ahead(&mut self, node: NodeNumber) {
         if let Some(most) = self.scenario.ahead {
             let this = &self.nodes[node as usize];
-            let waits = this.pulls.iter().any(|pull| matches!(pull.reading, Some((0, _))));
-            let end = if waits { 0 } else { self.layers.len().min(this.asked + usize::from(most)) };
+            let waits = this
+                .pulls
+                .iter()
+                .any(|pull| matches!(pull.reading, Some((0, _))));
+            let end = if waits {
+                0
+            } else {
+                self.layers.len().min(this.asked + usize::from(most))
+            };
             (this.pulls.len()..end).for_each(|layer| self.begin_ahead(node, layer as Layer));
             return;
         }
         let now = self.instant();
         loop {
-            let (layers, core, ahead) =
-                (&self.layers, &self.cores[node as usize], &mut self.nodes[node as usize].ahead);
+            let (layers, core, ahead) = (
+                &self.layers,
+                &self.cores[node as usize],
+                &mut self.nodes[node as usize].ahead,
+            );
             let place = |task: &TaskId| layers.iter().position(|layer| layer.id == *task);
             let lacks = |task: &TaskId| {
                 let task = core.task(task)?;
                 let pieces = task.have().pieces() - task.have().count();
-                (pieces > 0).then(|| u64::from(pieces) * u64::from(task.geometry().piece_size().bytes()))
+                (pieces > 0)
+                    .then(|| u64::from(pieces) * u64::from(task.geometry().piece_size().bytes()))
             };
             match ahead.poll(lacks, now) {
                 Some(Move::Start { id, task, .. }) => {
-                    let Some(layer) = place(&task).map(|layer| layer as Layer) else { continue };
+                    let Some(layer) = place(&task).map(|layer| layer as Layer) else {
+                        continue;
+                    };
                     self.begin_ahead(node, layer);
                     self.pull(node, layer).ahead = Some(id);
                 }
@@ -170,7 +196,10 @@ impl World {
         }
         let (now, seed, ranks) = (self.instant(), self.rng.random(), &self.ranks);
         let Content { id, geometry } = self.layers[layer as usize];
-        let (have, this) = (Bitmap::new(geometry.pieces()), &mut self.nodes[node as usize]);
+        let (have, this) = (
+            Bitmap::new(geometry.pieces()),
+            &mut self.nodes[node as usize],
+        );
         self.cores[node as usize].begin((id, geometry), have, this.ranked(ranks, layer), seed, now);
         this.pulls.push(Pull::default());
         self.with(node, |_| ());
@@ -179,11 +208,15 @@ impl World {
     /// Lets the client take what has come.
     pub(super) fn client_reads(&mut self, node: NodeNumber, layer: Layer) {
         let now = self.now;
-        let Some(have) = self.task(node, layer).map(Task::have) else { return };
+        let Some(have) = self.task(node, layer).map(Task::have) else {
+            return;
+        };
         let (next, complete) = (have.prefix(), have.is_full());
         let this = &mut self.nodes[node as usize];
         let pull = &mut this.pulls[layer as usize];
-        let Some((piece, since)) = pull.reading.filter(|(piece, _)| *piece != next) else { return };
+        let Some((piece, since)) = pull.reading.filter(|(piece, _)| *piece != next) else {
+            return;
+        };
         pull.stall = pull.stall.max(now - since);
         pull.reading = (!complete).then_some((next, now));
         if layer == 0 {
@@ -202,7 +235,8 @@ impl World {
             self.read_ahead(node);
         }
         let this = &mut self.nodes[node as usize];
-        let all = this.asked == self.layers.len() && this.pulls.iter().all(|pull| pull.reading.is_none());
+        let all =
+            this.asked == self.layers.len() && this.pulls.iter().all(|pull| pull.reading.is_none());
         if all && this.done.is_none() {
             this.done = Some(now);
             self.left -= 1;

@@ -28,8 +28,15 @@ impl World {
         if self.disturbed || self.plan.killed.is_empty() && self.plan.frozen.is_empty() {
             return;
         }
-        let held: u64 = self.cores[node as usize].tasks().map(|task| u64::from(task.have().count())).sum();
-        let all: u64 = self.layers.iter().map(|layer| u64::from(layer.geometry.pieces())).sum();
+        let held: u64 = self.cores[node as usize]
+            .tasks()
+            .map(|task| u64::from(task.have().count()))
+            .sum();
+        let all: u64 = self
+            .layers
+            .iter()
+            .map(|layer| u64::from(layer.geometry.pieces()))
+            .sum();
         if held * 2 < all {
             return;
         }
@@ -50,7 +57,9 @@ impl World {
             self.left -= 1;
         }
         for run in self.links.of(node) {
-            let Some(flow) = self.links.close(run) else { continue };
+            let Some(flow) = self.links.close(run) else {
+                continue;
+            };
             if flow.from == self.registry {
                 self.registry_open -= 1;
             }
@@ -94,10 +103,19 @@ impl World {
     pub(super) fn gone(&mut self, node: NodeNumber, other: NodeNumber) {
         let (name, now) = (self.nodes[other as usize].id, self.instant());
         self.nodes[node as usize].gone.insert(other);
-        let (core, this, ranks) = (&mut self.cores[node as usize], &self.nodes[node as usize], &self.ranks);
+        let (core, this, ranks) = (
+            &mut self.cores[node as usize],
+            &self.nodes[node as usize],
+            &self.ranks,
+        );
         core.home().member_down(name);
         for (layer, content) in (0..).zip(&self.layers) {
-            core.handle_members(&content.id, this.ranked(ranks, layer), |home| this.knows(ranks, home), now);
+            core.handle_members(
+                &content.id,
+                this.ranked(ranks, layer),
+                |home| this.knows(ranks, home),
+                now,
+            );
         }
         self.with(node, |_| ());
     }

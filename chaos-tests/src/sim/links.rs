@@ -112,26 +112,50 @@ impl Links {
     pub fn new(piece_bytes: u64, wire_bytes: u64) -> Self {
         let chunk = (piece_bytes / CHUNKS_PER_PIECE).clamp(CHUNK_MIN, CHUNK_MAX);
         let window = WINDOW * chunk + wire_bytes;
-        Self { outs: Vec::new(), ins: Vec::new(), flows: Vec::new(), free: Vec::new(), chunk, window }
+        Self {
+            outs: Vec::new(),
+            ins: Vec::new(),
+            flows: Vec::new(),
+            free: Vec::new(),
+            chunk,
+            window,
+        }
     }
 
     /// Adds a place, and returns its number.
     pub fn add(&mut self, out_bits_per_second: u64, in_bits_per_second: u64) -> u32 {
-        self.outs.push(Out { bits_per_second: out_bits_per_second, ..Out::default() });
-        self.ins.push(In { bits_per_second: in_bits_per_second, free_at: 0 });
+        self.outs.push(Out {
+            bits_per_second: out_bits_per_second,
+            ..Out::default()
+        });
+        self.ins.push(In {
+            bits_per_second: in_bits_per_second,
+            free_at: 0,
+        });
         (self.outs.len() - 1) as u32
     }
 
     /// Begins a flow of which `allowed` bytes may be sent.
     pub fn open(&mut self, from: u32, to: u32, allowed: u64, cargo: Cargo) -> FlowId {
-        let flow = Flow { from, to, cargo, allowed: 0, sent: 0, received: 0, waiting: false };
+        let flow = Flow {
+            from,
+            to,
+            cargo,
+            allowed: 0,
+            sent: 0,
+            received: 0,
+            waiting: false,
+        };
         let slot = self.free.pop().unwrap_or_else(|| {
             self.flows.push((0, None));
             (self.flows.len() - 1) as u32
         });
         let entry = &mut self.flows[slot as usize];
         entry.1 = Some(flow);
-        let id = FlowId { slot, generation: entry.0 };
+        let id = FlowId {
+            slot,
+            generation: entry.0,
+        };
         self.allow(id, allowed);
         id
     }
@@ -147,16 +171,27 @@ impl Links {
     /// A flow, unless it is over.
     #[must_use]
     pub fn flow(&self, id: FlowId) -> Option<&Flow> {
-        self.flows.get(id.slot as usize).filter(|(generation, _)| *generation == id.generation)?.1.as_ref()
+        self.flows
+            .get(id.slot as usize)
+            .filter(|(generation, _)| *generation == id.generation)?
+            .1
+            .as_ref()
     }
 
     fn flow_mut(&mut self, id: FlowId) -> Option<&mut Flow> {
-        self.flows.get_mut(id.slot as usize).filter(|(generation, _)| *generation == id.generation)?.1.as_mut()
+        self.flows
+            .get_mut(id.slot as usize)
+            .filter(|(generation, _)| *generation == id.generation)?
+            .1
+            .as_mut()
     }
 
     /// Ends a flow. What is on its way is lost.
     pub fn close(&mut self, id: FlowId) -> Option<Flow> {
-        let entry = self.flows.get_mut(id.slot as usize).filter(|(generation, _)| *generation == id.generation)?;
+        let entry = self
+            .flows
+            .get_mut(id.slot as usize)
+            .filter(|(generation, _)| *generation == id.generation)?;
         let flow = entry.1.take()?;
         entry.0 = entry.0.wrapping_add(1);
         self.free.push(id.slot);
@@ -166,9 +201,18 @@ impl Links {
     /// The flows from or to a place.
     pub fn of(&self, place: u32) -> Vec<FlowId> {
         let all = self.flows.iter().zip(0u32..);
-        let live = all
-            .filter_map(|((generation, flow), slot)| Some((FlowId { slot, generation: *generation }, flow.as_ref()?)));
-        live.filter(|(_, flow)| flow.from == place || flow.to == place).map(|(id, _)| id).collect()
+        let live = all.filter_map(|((generation, flow), slot)| {
+            Some((
+                FlowId {
+                    slot,
+                    generation: *generation,
+                },
+                flow.as_ref()?,
+            ))
+        });
+        live.filter(|(_, flow)| flow.from == place || flow.to == place)
+            .map(|(id, _)| id)
+            .collect()
     }
 
     /// Nothing leaves a place while it is stopped.
@@ -184,7 +228,9 @@ impl Links {
         loop {
             let id = self.outs[place as usize].turns.pop_front()?;
             let (chunk, window) = (self.chunk, self.window);
-            let Some(flow) = self.flow_mut(id) else { continue };
+            let Some(flow) = self.flow_mut(id) else {
+                continue;
+            };
             flow.waiting = false;
             if !can_send(flow, window) {
                 continue;
@@ -192,7 +238,9 @@ impl Links {
             let bytes = chunk.min(flow.allowed - flow.sent);
             let out = &mut self.outs[place as usize];
             out.sending = Some((id, bytes));
-            return Some(Sending { until: now + takes(bytes, out.bits_per_second) });
+            return Some(Sending {
+                until: now + takes(bytes, out.bits_per_second),
+            });
         }
     }
 
@@ -205,7 +253,11 @@ impl Links {
         self.line_up(id);
         let way = &mut self.ins[to];
         way.free_at = way.free_at.max(now + latency) + takes(bytes, way.bits_per_second);
-        Some(Left { flow: id, bytes, arrives: way.free_at })
+        Some(Left {
+            flow: id,
+            bytes,
+            arrives: way.free_at,
+        })
     }
 
     /// A chunk has arrived; returns the flow as it is now, unless it is over.
@@ -219,7 +271,9 @@ impl Links {
 
     fn line_up(&mut self, id: FlowId) {
         let window = self.window;
-        let Some(flow) = self.flow_mut(id) else { return };
+        let Some(flow) = self.flow_mut(id) else {
+            return;
+        };
         if can_send(flow, window) && !std::mem::replace(&mut flow.waiting, true) {
             let from = flow.from as usize;
             self.outs[from].turns.push_back(id);
@@ -253,17 +307,25 @@ mod tests {
                     events.insert((sending.until, number), (place, None));
                 }
             }
-            let Some(((at, _), (place, chunk))) = events.pop_first() else { return done };
+            let Some(((at, _), (place, chunk))) = events.pop_first() else {
+                return done;
+            };
             now = at;
             match chunk {
                 None => {
                     let left = links.left(place, 0, now).expect("no flow is closed");
                     number += 1;
-                    events.insert((left.arrives, number), (place, Some((left.flow, left.bytes))));
+                    events.insert(
+                        (left.arrives, number),
+                        (place, Some((left.flow, left.bytes))),
+                    );
                 }
                 Some((id, bytes)) => {
                     let flow = links.arrived(id, bytes).expect("no flow is closed");
-                    let at = flows.iter().position(|(other, _)| *other == id).expect("it is known");
+                    let at = flows
+                        .iter()
+                        .position(|(other, _)| *other == id)
+                        .expect("it is known");
                     if flow.received == flows[at].1 {
                         done[at] = now;
                     }
@@ -280,8 +342,14 @@ mod tests {
         let fast = links.add(8_000_000, 8_000_000);
         let slow = links.add(8_000_000, 800_000);
         let other = links.add(8_000_000, 8_000_000);
-        let cargo = Cargo::Run { layer: 0, run: RunId(1) };
-        let flows = [(links.open(fast, slow, MIB, cargo), MIB), (links.open(fast, other, 8 * MIB, cargo), 8 * MIB)];
+        let cargo = Cargo::Run {
+            layer: 0,
+            run: RunId(1),
+        };
+        let flows = [
+            (links.open(fast, slow, MIB, cargo), MIB),
+            (links.open(fast, other, 8 * MIB, cargo), 8 * MIB),
+        ];
         let done = carry(&mut links, 3, &flows);
         // The slow one takes a tenth of the sender's rate, the other nearly all that is left.
         let (alone, both) = (takes(MIB, 800_000), takes(8 * MIB, 8_000_000) * 10 / 9);
@@ -294,7 +362,10 @@ mod tests {
         const MIB: u64 = 1 << 20;
         let mut links = Links::new(MIB, 0);
         let from = links.add(8_000_000, 8_000_000);
-        let cargo = Cargo::Run { layer: 0, run: RunId(1) };
+        let cargo = Cargo::Run {
+            layer: 0,
+            run: RunId(1),
+        };
         let flows: Vec<_> = (0..4)
             .map(|_| {
                 let to = links.add(8_000_000, 8_000_000);
@@ -303,6 +374,9 @@ mod tests {
             .collect();
         let done = carry(&mut links, 5, &flows);
         let all = takes(4 * MIB, 8_000_000);
-        assert!(done.iter().all(|at| *at > all * 9 / 10), "nobody is done long before the others: {done:?}");
+        assert!(
+            done.iter().all(|at| *at > all * 9 / 10),
+            "nobody is done long before the others: {done:?}"
+        );
     }
 }

@@ -75,7 +75,9 @@ impl World {
         while let Some(output) = self.cores[node as usize].poll_output() {
             self.carry_out(node, output);
         }
-        let wake = self.cores[node as usize].wake().map_or(Nanos::MAX, |wake| self.nanos(wake).max(self.now));
+        let wake = self.cores[node as usize]
+            .wake()
+            .map_or(Nanos::MAX, |wake| self.nanos(wake).max(self.now));
         if std::mem::replace(&mut self.nodes[node as usize].wake, wake) != wake {
             self.agenda.put(wake, Event::Wake(node, wake));
         }
@@ -98,23 +100,39 @@ impl World {
 
     /// Lets a node's home tell others what it has to tell.
     fn compare_homes(&mut self, node: NodeNumber) {
-        let (now, layers, ranks, this) = (self.instant(), &self.layers, &self.ranks, &self.nodes[node as usize]);
+        let (now, layers, ranks, this) = (
+            self.instant(),
+            &self.layers,
+            &self.ranks,
+            &self.nodes[node as usize],
+        );
         let rank = |task: &TaskId| {
-            let layer = layers.iter().position(|layer| layer.id == *task).unwrap_or_default();
-            this.ranked(ranks, layer as Layer).filter(|other| *other != this.id).collect()
+            let layer = layers
+                .iter()
+                .position(|layer| layer.id == *task)
+                .unwrap_or_default();
+            this.ranked(ranks, layer as Layer)
+                .filter(|other| *other != this.id)
+                .collect()
         };
         self.cores[node as usize].compare_homes(rank, now);
     }
 
     fn said(&mut self, node: NodeNumber, from: NodeNumber, layer: Layer, message: Message) {
-        if matches!(message, Message::Ask(_)) && self.nodes[node as usize].plan.character == Character::Lazy {
+        if matches!(message, Message::Ask(_))
+            && self.nodes[node as usize].plan.character == Character::Lazy
+        {
             return;
         }
         let called = matches!(message, Message::Call(..));
         if matches!(&message, Message::Call(_, call) if matches!(**call, Call::Register(_))) {
             self.teach(node, layer);
         }
-        let (peer, task, now) = (self.nodes[from as usize].id, self.layers[layer as usize].id, self.instant());
+        let (peer, task, now) = (
+            self.nodes[from as usize].id,
+            self.layers[layer as usize].id,
+            self.instant(),
+        );
         self.cores[node as usize].handle_message(peer, task, message, now);
         if called {
             self.compare_homes(node);
@@ -124,15 +142,30 @@ impl World {
 
     /// Tells a home what gossip has told.
     fn teach(&mut self, node: NodeNumber, layer: Layer) {
-        let (content, now, seed) = (&self.layers[layer as usize], self.instant(), self.scenario.seed);
+        let (content, now, seed) = (
+            &self.layers[layer as usize],
+            self.instant(),
+            self.scenario.seed,
+        );
         // Its own store tells it of what it had before.
         let counts = |other: NodeNumber| other != node || node < self.scenario.holders;
-        let heard = self.gossip[layer as usize].iter().filter(|(heard, other, _)| *heard <= self.now && counts(*other));
-        let known = heard.map(|(_, other, quarters)| (plan::name(*other, seed), *quarters, content.geometry));
-        self.cores[node as usize].home().teach(content.id, known, now);
+        let heard = self.gossip[layer as usize]
+            .iter()
+            .filter(|(heard, other, _)| *heard <= self.now && counts(*other));
+        let known = heard
+            .map(|(_, other, quarters)| (plan::name(*other, seed), *quarters, content.geometry));
+        self.cores[node as usize]
+            .home()
+            .teach(content.id, known, now);
     }
 
-    pub(super) fn have(&mut self, from: NodeNumber, layer: Layer, peers: &[NodeNumber], pieces: &Rc<[PieceRange]>) {
+    pub(super) fn have(
+        &mut self,
+        from: NodeNumber,
+        layer: Layer,
+        peers: &[NodeNumber],
+        pieces: &Rc<[PieceRange]>,
+    ) {
         for peer in peers {
             if self.scenario.loss > 0.0 && self.rng.random_bool(self.scenario.loss) {
                 let delay = self.delay();
@@ -145,22 +178,48 @@ impl World {
         }
     }
 
-    fn have_one(&mut self, node: NodeNumber, from: NodeNumber, layer: Layer, pieces: &[PieceRange]) {
-        let (now, from, task) = (self.instant(), self.nodes[from as usize].id, self.layers[layer as usize].id);
+    fn have_one(
+        &mut self,
+        node: NodeNumber,
+        from: NodeNumber,
+        layer: Layer,
+        pieces: &[PieceRange],
+    ) {
+        let (now, from, task) = (
+            self.instant(),
+            self.nodes[from as usize].id,
+            self.layers[layer as usize].id,
+        );
         self.with(node, |core| core.handle_have(from, &task, pieces, now));
     }
 
     fn carry_out(&mut self, node: NodeNumber, output: Output) {
-        let layer_of =
-            |task: &TaskId| self.layers.iter().position(|layer| layer.id == *task).unwrap_or_default() as Layer;
+        let layer_of = |task: &TaskId| {
+            self.layers
+                .iter()
+                .position(|layer| layer.id == *task)
+                .unwrap_or_default() as Layer
+        };
         match output {
-            Output::Send { to, task, message } => self.say(node, plan::number(to), layer_of(&task), message),
-            Output::Have { peers, task, pieces } => {
+            Output::Send { to, task, message } => {
+                self.say(node, plan::number(to), layer_of(&task), message)
+            }
+            Output::Have {
+                peers,
+                task,
+                pieces,
+            } => {
                 let (layer, count) = (layer_of(&task), peers.len() as u64);
                 self.tally.news += count;
                 self.tally.control_bytes += count * (bytes_of(&pieces) + PACKET_BYTES);
-                let (latency, peers) = (self.scenario.latency.as_nanos() as Nanos, peers.into_iter().map(plan::number));
-                self.after(latency, Event::Have(node, layer, peers.collect(), pieces.into()));
+                let (latency, peers) = (
+                    self.scenario.latency.as_nanos() as Nanos,
+                    peers.into_iter().map(plan::number),
+                );
+                self.after(
+                    latency,
+                    Event::Have(node, layer, peers.collect(), pieces.into()),
+                );
             }
             Output::Announce(task, quarters) => {
                 let layer = layer_of(&task);
@@ -170,7 +229,13 @@ impl World {
                 let layer = layer_of(&task);
                 match action {
                     Action::Fetch { run, pieces } => {
-                        let fetched = Run { pieces, credit: 0, flow: None, asked: false, next: pieces.first.0 };
+                        let fetched = Run {
+                            pieces,
+                            credit: 0,
+                            flow: None,
+                            asked: false,
+                            next: pieces.first.0,
+                        };
                         self.pull(node, layer).runs.insert(run, fetched);
                     }
                     Action::ReadOn { run } => self.read_run(node, layer, run),
@@ -178,7 +243,12 @@ impl World {
                     _ => self.tally.fallbacks += 1,
                 }
             }
-            Output::Serve { ticket, to, task, piece } => {
+            Output::Serve {
+                ticket,
+                to,
+                task,
+                piece,
+            } => {
                 let layer = layer_of(&task);
                 self.serve(node, ticket, (plan::number(to), layer, piece));
             }
@@ -190,7 +260,9 @@ impl World {
         // The homes that the message keeps busy.
         let (both, now) = ([node, to], self.now);
         let (bytes, homes) = match &message {
-            Message::Call(_, call) if matches!(**call, Call::Compare(_)) => (bytes_of(call), &both[..]),
+            Message::Call(_, call) if matches!(**call, Call::Compare(_)) => {
+                (bytes_of(call), &both[..])
+            }
             Message::Call(_, call) => (bytes_of(call), &both[1..]),
             Message::Reply(_, reply) => (bytes_of(reply), &both[..1]),
             Message::Offer(_, offer) | Message::Offered(_, offer) => (bytes_of(offer), &[][..]),
@@ -200,37 +272,58 @@ impl World {
             Message::Leave | Message::Pass(_) | Message::Cancel(_) => (0, &[][..]),
         };
         for home in homes {
-            self.nodes[*home as usize].heard.note(bytes + PACKET_BYTES, now);
+            self.nodes[*home as usize]
+                .heard
+                .note(bytes + PACKET_BYTES, now);
         }
         match &message {
             Message::Call(..) => self.tally.calls += 1,
             Message::Ask(_) => self.tally.asked += 1,
             Message::Pass(_) => self.tally.declined += 1,
             Message::NoTurn(None) => self.tally.busy += 1,
-            Message::Turn(ticket, _) => self.after(times::GONE.as_nanos() as Nanos, Event::Lapsed(node, *ticket)),
+            Message::Turn(ticket, _) => self.after(
+                times::GONE.as_nanos() as Nanos,
+                Event::Lapsed(node, *ticket),
+            ),
             _ => {}
         }
         if let Some(number) = message.awaited() {
-            let fails = if matches!(message, Message::Offer(..)) { HANDSHAKE_FAILS } else { CALL_FAILS };
+            let fails = if matches!(message, Message::Offer(..)) {
+                HANDSHAKE_FAILS
+            } else {
+                CALL_FAILS
+            };
             self.after(fails, Event::Unanswered(node, to, layer, number));
         }
         self.send(bytes, Event::Said(to, node, layer, message));
     }
 
     /// A piece has come from a peer.
-    pub(super) fn piece_came(&mut self, node: NodeNumber, from: NodeNumber, layer: Layer, piece: PieceIndex) {
+    pub(super) fn piece_came(
+        &mut self,
+        node: NodeNumber,
+        from: NodeNumber,
+        layer: Layer,
+        piece: PieceIndex,
+    ) {
         let (now, content) = (self.instant(), &self.layers[layer as usize]);
         let (task, bytes) = (content.id, u64::from(content.geometry.piece_length(piece)));
-        let (peer, character) = (self.nodes[from as usize].id, self.nodes[from as usize].plan.character);
+        let (peer, character) = (
+            self.nodes[from as usize].id,
+            self.nodes[from as usize].plan.character,
+        );
         if character == Character::Lying {
             self.tally.wasted_bytes += bytes;
-            return self
-                .with(node, |core| core.handle_piece_failed(peer, &task, piece, Some(ErrorKind::Mismatch), now));
+            return self.with(node, |core| {
+                core.handle_piece_failed(peer, &task, piece, Some(ErrorKind::Mismatch), now)
+            });
         }
         self.tally.peer_bytes += bytes;
         self.tally.peer_pieces += 1;
         let mut wanted = false;
-        self.with(node, |core| wanted = core.handle_piece(peer, &task, piece, now));
+        self.with(node, |core| {
+            wanted = core.handle_piece(peer, &task, piece, now)
+        });
         if !wanted {
             self.tally.wasted_bytes += bytes;
         }
@@ -244,7 +337,8 @@ impl World {
         // What the node has and cannot give to its client yet.
         let behind = |task: &Task| {
             let have = task.have();
-            u64::from(have.count() - have.prefix()) * u64::from(task.geometry().piece_size().bytes())
+            u64::from(have.count() - have.prefix())
+                * u64::from(task.geometry().piece_size().bytes())
         };
         let behind = self.cores[node as usize].tasks().map(behind).sum();
         let this = &mut self.nodes[node as usize];

@@ -78,11 +78,19 @@ impl Plan {
         }
         let lying = (scenario.lying * count as f64).round() as usize;
         for (at, node) in unfit.into_iter().enumerate() {
-            nodes[node as usize].character = if at < lying { Character::Lying } else { Character::Lazy };
+            nodes[node as usize].character = if at < lying {
+                Character::Lying
+            } else {
+                Character::Lazy
+            };
         }
         order.shuffle(rng);
         let (killed, rest) = order.split_at(scenario.kill as usize);
-        Self { nodes, killed: killed.to_vec(), frozen: rest[..scenario.freeze as usize].to_vec() }
+        Self {
+            nodes,
+            killed: killed.to_vec(),
+            frozen: rest[..scenario.freeze as usize].to_vec(),
+        }
     }
 }
 
@@ -99,7 +107,9 @@ pub fn name(number: NodeNumber, seed: u64) -> NodeId {
 #[must_use]
 pub fn number(name: NodeId) -> NodeNumber {
     let bytes = name.as_bytes();
-    bytes[NodeId::BYTES - 4..].iter().fold(0, |number, byte| number << 8 | u32::from(*byte))
+    bytes[NodeId::BYTES - 4..]
+        .iter()
+        .fold(0, |number, byte| number << 8 | u32::from(*byte))
 }
 
 /// The task of moving a layer.

@@ -111,11 +111,13 @@ impl Report {
         let mut done: Vec<Nanos> = world.nodes.iter().filter_map(|node| node.done).collect();
         done.sort_unstable();
         let finished = || world.nodes.iter().filter(|node| node.done.is_some());
-        let mut first_bytes: Vec<Nanos> =
-            finished().filter_map(|node| Some(node.first_piece? - node.plan.begins)).collect();
+        let mut first_bytes: Vec<Nanos> = finished()
+            .filter_map(|node| Some(node.first_piece? - node.plan.begins))
+            .collect();
         first_bytes.sort_unstable();
-        let mut stalls: Vec<Nanos> =
-            finished().filter_map(|node| node.pulls.iter().map(|pull| pull.stall).max()).collect();
+        let mut stalls: Vec<Nanos> = finished()
+            .filter_map(|node| node.pulls.iter().map(|pull| pull.stall).max())
+            .collect();
         stalls.sort_unstable();
         let mut behind_gaps: Vec<u64> = finished().map(|node| node.behind_gaps).collect();
         behind_gaps.sort_unstable();
@@ -124,7 +126,9 @@ impl Report {
         let over_bound = |percent| percentile(&done, percent) as f64 / bound as f64;
         let per_piece = |count: u64| count as f64 / tally.peer_pieces.max(1) as f64;
         let pullers = world.nodes.iter().skip(scenario.holders as usize);
-        let alive = pullers.filter(|node| node.alive && node.done.is_none()).count();
+        let alive = pullers
+            .filter(|node| node.alive && node.done.is_none())
+            .count();
         Self {
             scenario: scenario.clone(),
             done: done.len() as u32,
@@ -140,11 +144,21 @@ impl Report {
             stall_max_s: seconds(percentile(&stalls, 100)),
             behind_gaps_p50: percentile(&behind_gaps, 50) as f64 / image,
             egress: tally.registry_bytes as f64 / image,
-            holder: tally.held_bytes.iter().max().map_or(0.0, |most| *most as f64 / image),
+            holder: tally
+                .held_bytes
+                .iter()
+                .max()
+                .map_or(0.0, |most| *most as f64 / image),
             registry_requests: tally.registry_requests,
             registry_refusals: tally.registry_refusals,
-            control: tally.control_bytes as f64 / (tally.peer_bytes + tally.registry_bytes).max(1) as f64,
-            home_bytes_per_s: world.nodes.iter().map(|node| node.heard.worst).max().unwrap_or(0),
+            control: tally.control_bytes as f64
+                / (tally.peer_bytes + tally.registry_bytes).max(1) as f64,
+            home_bytes_per_s: world
+                .nodes
+                .iter()
+                .map(|node| node.heard.worst)
+                .max()
+                .unwrap_or(0),
             wasted: tally.wasted_bytes as f64 / (image * f64::from(scenario.nodes)),
             fallbacks: tally.fallbacks,
             busy: tally.busy,
@@ -162,14 +176,35 @@ impl Report {
 fn bound(world: &World) -> Nanos {
     let scenario = &world.scenario;
     let bytes = scenario.bytes();
-    let last = world.plan.nodes.iter().map(|node| node.begins).max().unwrap_or(0);
-    let ways_out = scenario.registry_rate + world.plan.nodes.iter().map(|node| node.out).sum::<u64>();
+    let last = world
+        .plan
+        .nodes
+        .iter()
+        .map(|node| node.begins)
+        .max()
+        .unwrap_or(0);
+    let ways_out =
+        scenario.registry_rate + world.plan.nodes.iter().map(|node| node.out).sum::<u64>();
     let holders = scenario.holders as usize;
-    let held = world.plan.nodes.iter().take(holders).map(|node| node.out).sum::<u64>();
-    let held_bytes = if holders > 0 { (bytes as f64 * scenario.held) as u64 } else { 0 };
-    let once = takes(bytes - held_bytes, scenario.registry_rate).max(takes(held_bytes, held.max(1)));
+    let held = world
+        .plan
+        .nodes
+        .iter()
+        .take(holders)
+        .map(|node| node.out)
+        .sum::<u64>();
+    let held_bytes = if holders > 0 {
+        (bytes as f64 * scenario.held) as u64
+    } else {
+        0
+    };
+    let once =
+        takes(bytes - held_bytes, scenario.registry_rate).max(takes(held_bytes, held.max(1)));
     let taken_in = last + takes(bytes, scenario.rate);
-    once.max(taken_in).max(takes(bytes * u64::from(scenario.nodes - scenario.holders), ways_out))
+    once.max(taken_in).max(takes(
+        bytes * u64::from(scenario.nodes - scenario.holders),
+        ways_out,
+    ))
 }
 
 /// The value that `percent` of a hundred do not exceed; 0 of none.

@@ -108,32 +108,76 @@ impl Scenario {
                 problems.push(problem.to_owned());
             }
         };
-        expect((1..=NODES_MAX).contains(&self.nodes), &format!("--nodes: 1 to {NODES_MAX}"));
-        expect(self.holders == 0 || self.holders < self.nodes, "--holders: fewer than nodes");
-        expect(self.held > 0.0 && self.held <= 1.0, "--held: more than 0, at most 1");
-        expect(self.holder_rate.is_none_or(|rate| rate >= 100_000), "--holder-rate: at least 100k");
+        expect(
+            (1..=NODES_MAX).contains(&self.nodes),
+            &format!("--nodes: 1 to {NODES_MAX}"),
+        );
+        expect(
+            self.holders == 0 || self.holders < self.nodes,
+            "--holders: fewer than nodes",
+        );
+        expect(
+            self.held > 0.0 && self.held <= 1.0,
+            "--held: more than 0, at most 1",
+        );
+        expect(
+            self.holder_rate.is_none_or(|rate| rate >= 100_000),
+            "--holder-rate: at least 100k",
+        );
         expect(
             self.layers >= 1 && u64::from(self.layers) <= self.image,
             "--layers: at least 1, of at least a byte each",
         );
         expect(self.readers >= 1, "--readers: at least 1");
-        expect(self.image >= 1 && self.geometry().is_some(), "--image, --piece: a layer has 1 to 65536 pieces");
-        expect(self.piece.is_none_or(|bytes| piece_size(bytes).is_some()), "--piece: 4KiB to 16MiB");
+        expect(
+            self.image >= 1 && self.geometry().is_some(),
+            "--image, --piece: a layer has 1 to 65536 pieces",
+        );
+        expect(
+            self.piece.is_none_or(|bytes| piece_size(bytes).is_some()),
+            "--piece: 4KiB to 16MiB",
+        );
         // Below this a chunk takes longer than a request may.
         expect(self.rate >= 100_000, "--rate: at least 100k");
-        expect(self.registry_rate >= 100_000, "--registry-rate: at least 100k");
-        for (name, share) in [("--loss", self.loss), ("--registry-errors", self.registry_errors)] {
+        expect(
+            self.registry_rate >= 100_000,
+            "--registry-rate: at least 100k",
+        );
+        for (name, share) in [
+            ("--loss", self.loss),
+            ("--registry-errors", self.registry_errors),
+        ] {
             expect((0.0..=0.9).contains(&share), &format!("{name}: 0 to 0.9"));
         }
-        for (name, share) in [("--slow", self.slow), ("--lying", self.lying), ("--lazy", self.lazy)] {
+        for (name, share) in [
+            ("--slow", self.slow),
+            ("--lying", self.lying),
+            ("--lazy", self.lazy),
+        ] {
             expect((0.0..=1.0).contains(&share), &format!("{name}: 0 to 1"));
         }
-        expect(self.lying + self.lazy <= 1.0, "--lying, --lazy: together at most 1");
-        expect(self.kill.saturating_add(self.freeze) < self.nodes, "--kill, --freeze: one node is left alone");
-        expect((1..=8).contains(&self.views) && self.views <= self.nodes, "--views: 1 to 8, no more than nodes");
-        expect(self.registry_requests_max != Some(0), "--registry-requests-max: at least 1");
+        expect(
+            self.lying + self.lazy <= 1.0,
+            "--lying, --lazy: together at most 1",
+        );
+        expect(
+            self.kill.saturating_add(self.freeze) < self.nodes,
+            "--kill, --freeze: one node is left alone",
+        );
+        expect(
+            (1..=8).contains(&self.views) && self.views <= self.nodes,
+            "--views: 1 to 8, no more than nodes",
+        );
+        expect(
+            self.registry_requests_max != Some(0),
+            "--registry-requests-max: at least 1",
+        );
         problems.extend(self.tuning().err());
-        if problems.is_empty() { Ok(()) } else { Err(problems) }
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(problems)
+        }
     }
 
     /// How a layer is cut; `None` if it cannot be.
@@ -154,10 +198,13 @@ impl Scenario {
     pub fn tuning(&self) -> Result<Tuning, String> {
         let mut tuning = Tuning::DEFAULT;
         for rule in &self.without {
-            tuning.without(rule).map_err(|problem| format!("--without: {problem}"))?;
+            tuning
+                .without(rule)
+                .map_err(|problem| format!("--without: {problem}"))?;
         }
         for setting in &self.set {
-            tuning = set(tuning, setting).map_err(|problem| format!("--set {setting}: {problem}"))?;
+            tuning =
+                set(tuning, setting).map_err(|problem| format!("--set {setting}: {problem}"))?;
         }
         Ok(tuning)
     }
@@ -173,14 +220,25 @@ impl Scenario {
 fn set(tuning: Tuning, setting: &str) -> Result<Tuning, String> {
     let (name, value) = setting.split_once('=').ok_or("NAME=VALUE")?;
     let mut fields = serde_json::to_value(tuning).map_err(|error| error.to_string())?;
-    let names = fields.as_object().into_iter().flat_map(|fields| fields.keys().map(String::as_str));
-    let unknown = format!("there is no such number, only {}", names.collect::<Vec<_>>().join(", "));
+    let names = fields
+        .as_object()
+        .into_iter()
+        .flat_map(|fields| fields.keys().map(String::as_str));
+    let unknown = format!(
+        "there is no such number, only {}",
+        names.collect::<Vec<_>>().join(", ")
+    );
     let field = fields.get_mut(name).ok_or(unknown)?;
     // A time is the only number that has parts.
     let value = if field.is_object() {
-        humantime::parse_duration(value).map_err(|error| error.to_string()).map(|time| serde_json::json!(time))
+        humantime::parse_duration(value)
+            .map_err(|error| error.to_string())
+            .map(|time| serde_json::json!(time))
     } else {
-        value.parse::<u32>().map_err(|error| error.to_string()).map(|number| serde_json::json!(number))
+        value
+            .parse::<u32>()
+            .map_err(|error| error.to_string())
+            .map(|number| serde_json::json!(number))
     };
     *field = value?;
     serde_json::from_value(fields).map_err(|error| error.to_string())
@@ -193,7 +251,10 @@ fn piece_size(bytes: u64) -> Option<PieceSize> {
 /// A number with a unit: `1GiB`, `100Mb`, `512k`.
 fn size(text: &str) -> Result<u64, String> {
     let number = text.trim_end_matches(['b', 'B']);
-    number.parse::<bytesize::ByteSize>().map(|size| size.as_u64()).map_err(|error| error.to_string())
+    number
+        .parse::<bytesize::ByteSize>()
+        .map(|size| size.as_u64())
+        .map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -208,24 +269,51 @@ mod tests {
     }
 
     fn parse(args: &[&str]) -> Scenario {
-        Line::try_parse_from(std::iter::once(&"sim").chain(args)).expect("these are good options").scenario
+        Line::try_parse_from(std::iter::once(&"sim").chain(args))
+            .expect("these are good options")
+            .scenario
     }
 
     #[test]
     fn sizes_and_rates_have_units() {
-        let scenario = parse(&["--image", "64MiB", "--rate", "100Mb", "--registry-rate", "1G", "--piece", "512Ki"]);
-        assert_eq!((scenario.image, scenario.rate, scenario.registry_rate), (64 << 20, 100_000_000, 1_000_000_000));
+        let scenario = parse(&[
+            "--image",
+            "64MiB",
+            "--rate",
+            "100Mb",
+            "--registry-rate",
+            "1G",
+            "--piece",
+            "512Ki",
+        ]);
         assert_eq!(
-            (scenario.piece, scenario.geometry().map(|geometry| geometry.pieces())),
+            (scenario.image, scenario.rate, scenario.registry_rate),
+            (64 << 20, 100_000_000, 1_000_000_000)
+        );
+        assert_eq!(
+            (
+                scenario.piece,
+                scenario.geometry().map(|geometry| geometry.pieces())
+            ),
             (Some(512 << 10), Some(128))
         );
     }
 
     #[test]
     fn numbers_of_the_policy_can_be_set_and_rules_switched_off() {
-        let scenario = parse(&["--set", "first_alone=2s", "--set", "uploads=7", "--without", "withheld"]);
+        let scenario = parse(&[
+            "--set",
+            "first_alone=2s",
+            "--set",
+            "uploads=7",
+            "--without",
+            "withheld",
+        ]);
         let tuning = scenario.tuning().expect("these are known");
-        assert_eq!((tuning.first_alone, tuning.uploads), (Duration::from_secs(2), 7));
+        assert_eq!(
+            (tuning.first_alone, tuning.uploads),
+            (Duration::from_secs(2), 7)
+        );
         assert!(tuning.withheld > Tuning::DEFAULT.withheld);
         assert_eq!(parse(&[]).tuning(), Ok(Tuning::DEFAULT));
     }
@@ -240,16 +328,29 @@ mod tests {
             (["--set", "first_alone=5"], "first_alone=5"),
         ] {
             let problems = parse(&args).check().expect_err("it is unknown");
-            assert!(problems.len() == 1 && problems[0].contains(known), "{problems:?}");
+            assert!(
+                problems.len() == 1 && problems[0].contains(known),
+                "{problems:?}"
+            );
         }
     }
 
     #[test]
     fn all_problems_are_told_at_once() {
         assert_eq!(parse(&[]).check(), Ok(()));
-        let bad = parse(&["--nodes", "0", "--slow", "2", "--kill", "5", "--piece", "1", "--views", "9"]);
+        let bad = parse(&[
+            "--nodes", "0", "--slow", "2", "--kill", "5", "--piece", "1", "--views", "9",
+        ]);
         let problems = bad.check().expect_err("it is bad");
-        let named: Vec<&str> = problems.iter().filter_map(|problem| problem.split([':', ',']).next()).collect();
-        assert_eq!(named, ["--nodes", "--image", "--piece", "--slow", "--kill", "--views"]);
+        let named: Vec<&str> = problems
+            .iter()
+            .filter_map(|problem| problem.split([':', ',']).next())
+            .collect();
+        assert_eq!(
+            named,
+            [
+                "--nodes", "--image", "--piece", "--slow", "--kill", "--views"
+            ]
+        );
     }
 }

@@ -39,7 +39,9 @@ pub fn run(
     let mut scenarios = Vec::new();
     for value in values.split(',') {
         let scenario = with(scenario, &key, value)?;
-        scenario.check().map_err(|problems| anyhow::anyhow!("{option}={value}: {}", problems.join("; ")))?;
+        scenario
+            .check()
+            .map_err(|problems| anyhow::anyhow!("{option}={value}: {}", problems.join("; ")))?;
         scenarios.push((value, scenario));
     }
     std::fs::create_dir_all(out).with_context(|| format!("{} cannot be made", out.display()))?;
@@ -50,7 +52,13 @@ pub fn run(
     let mut points: Vec<(f64, Report)> = Vec::new();
     for (position, (value, scenario)) in scenarios.iter().enumerate() {
         for seed in scenario.seed..scenario.seed + seeds {
-            let report = super::play(&Scenario { seed, ..scenario.clone() }, &mut |_, _| ());
+            let report = super::play(
+                &Scenario {
+                    seed,
+                    ..scenario.clone()
+                },
+                &mut |_, _| (),
+            );
             let row = format!(
                 "{option},{value},{seed},{:.3},{:.4},{:.4},{:.4},{:.4},{},{:.6},{:.6},{},{:.3},{:.3},{:.3},{:.3}",
                 report.bound_s,
@@ -72,7 +80,10 @@ pub fn run(
             points.push((position as f64, report));
         }
     }
-    let (csv, svg) = (out.join(format!("{option}.csv")), out.join(format!("{option}.svg")));
+    let (csv, svg) = (
+        out.join(format!("{option}.csv")),
+        out.join(format!("{option}.svg")),
+    );
     std::fs::write(&csv, table).with_context(|| format!("{} cannot be written", csv.display()))?;
     let labels: Vec<&str> = scenarios.iter().map(|(value, _)| *value).collect();
     plot(&svg, option, &labels, &points)
@@ -83,9 +94,13 @@ pub fn run(
 /// The scenario with another value of one option.
 fn with(scenario: &Scenario, key: &str, value: &str) -> Result<Scenario> {
     let mut fields = serde_json::to_value(scenario)?;
-    let Some(field) = fields.get_mut(key) else { bail!("--sweep: there is no option {key}") };
-    *field = serde_json::from_str::<Value>(value).with_context(|| format!("--sweep: {value} is no number"))?;
-    serde_json::from_value(fields).with_context(|| format!("--sweep: {value} is not good for {key}"))
+    let Some(field) = fields.get_mut(key) else {
+        bail!("--sweep: there is no option {key}")
+    };
+    *field = serde_json::from_str::<Value>(value)
+        .with_context(|| format!("--sweep: {value} is no number"))?;
+    serde_json::from_value(fields)
+        .with_context(|| format!("--sweep: {value} is not good for {key}"))
 }
 
 fn plot(
@@ -96,7 +111,11 @@ fn plot(
 ) -> Result<(), Box<dyn std::error::Error>> {
     let root = SVGBackend::new(file, PLOT).into_drawing_area();
     root.fill(&WHITE)?;
-    let values = || points.iter().flat_map(|(_, report)| CURVES.iter().map(move |(_, of)| of(report)));
+    let values = || {
+        points
+            .iter()
+            .flat_map(|(_, report)| CURVES.iter().map(move |(_, of)| of(report)))
+    };
     let (low, high) = (values().fold(1.0, f64::min), values().fold(1.0, f64::max));
     let margin = (high - low).max(0.02) * 0.1;
     let right = (labels.len().max(2) - 1) as f64;
@@ -112,22 +131,40 @@ fn plot(
         .x_label_formatter(&|at| {
             let nearest = at.round();
             let label = labels.get(nearest as usize).copied().unwrap_or_default();
-            if (at - nearest).abs() < 0.05 { label.to_owned() } else { String::new() }
+            if (at - nearest).abs() < 0.05 {
+                label.to_owned()
+            } else {
+                String::new()
+            }
         })
         .draw()?;
     for ((name, of), colour) in CURVES.iter().zip([RED, BLUE, GREEN]) {
         let mean = |at: usize| {
-            let of_value: Vec<f64> =
-                points.iter().filter(|(x, _)| *x as usize == at).map(|(_, report)| of(report)).collect();
-            (at as f64, of_value.iter().sum::<f64>() / of_value.len().max(1) as f64)
+            let of_value: Vec<f64> = points
+                .iter()
+                .filter(|(x, _)| *x as usize == at)
+                .map(|(_, report)| of(report))
+                .collect();
+            (
+                at as f64,
+                of_value.iter().sum::<f64>() / of_value.len().max(1) as f64,
+            )
         };
         chart
             .draw_series(LineSeries::new((0..labels.len()).map(mean), colour))?
             .label(*name)
             .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], colour));
-        chart.draw_series(points.iter().map(|(x, report)| Circle::new((*x, of(report)), 2, colour.filled())))?;
+        chart.draw_series(
+            points
+                .iter()
+                .map(|(x, report)| Circle::new((*x, of(report)), 2, colour.filled())),
+        )?;
     }
-    chart.configure_series_labels().border_style(BLACK).background_style(WHITE).draw()?;
+    chart
+        .configure_series_labels()
+        .border_style(BLACK)
+        .background_style(WHITE)
+        .draw()?;
     root.present()?;
     Ok(())
 }

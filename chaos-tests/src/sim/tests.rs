@@ -12,7 +12,12 @@ fn scenario(change: impl FnOnce(&mut Scenario)) -> Scenario {
         scenario: Scenario,
     }
     let mut scenario = <Line as clap::Parser>::parse_from(["sim"]).scenario;
-    (scenario.nodes, scenario.image, scenario.rate, scenario.registry_rate) = (40, 32 << 20, 100_000_000, 100_000_000);
+    (
+        scenario.nodes,
+        scenario.image,
+        scenario.rate,
+        scenario.registry_rate,
+    ) = (40, 32 << 20, 100_000_000, 100_000_000);
     change(&mut scenario);
     assert_eq!(scenario.check(), Ok(()));
     scenario
@@ -28,12 +33,21 @@ fn the_same_seed_gives_the_same_run_byte_for_byte() {
     let run = || {
         let mut record_ = Vec::new();
         let report = record(&scenario, &mut record_).expect("memory can be written");
-        (record_, serde_json::to_string(&report).expect("a report can be written"))
+        (
+            record_,
+            serde_json::to_string(&report).expect("a report can be written"),
+        )
     };
     let (one, other) = (run(), run());
     assert!(one == other, "two runs of one seed differ");
-    let another = Scenario { seed: scenario.seed + 1, ..scenario.clone() };
-    assert_ne!(serde_json::to_string(&of(&another)).expect("it can be written"), one.1);
+    let another = Scenario {
+        seed: scenario.seed + 1,
+        ..scenario.clone()
+    };
+    assert_ne!(
+        serde_json::to_string(&of(&another)).expect("it can be written"),
+        one.1
+    );
 }
 
 #[test]
@@ -42,11 +56,19 @@ fn a_record_is_played_again_and_one_that_differs_is_found_out() {
     let mut written = Vec::new();
     let report = record(&scenario, &mut written).expect("memory can be written");
     let mut shown = 0;
-    let again = replay(written.as_slice(), Filter::default(), |_| shown += 1).expect("nothing has changed");
-    assert_eq!((again, shown), (Some(report.clone()), report.events as usize));
-    let only = Filter { node: Some(3), ..Filter::default() };
+    let again =
+        replay(written.as_slice(), Filter::default(), |_| shown += 1).expect("nothing has changed");
+    assert_eq!(
+        (again, shown),
+        (Some(report.clone()), report.events as usize)
+    );
+    let only = Filter {
+        node: Some(3),
+        ..Filter::default()
+    };
     let mut lines = Vec::new();
-    replay(written.as_slice(), only, |line| lines.push(line.to_owned())).expect("nothing has changed");
+    replay(written.as_slice(), only, |line| lines.push(line.to_owned()))
+        .expect("nothing has changed");
     assert!(!lines.is_empty() && lines.len() < shown);
     let text = String::from_utf8(written).expect("a record is text");
     let forged = text.replacen("Pulse(", "Pause(", 1);
@@ -60,7 +82,10 @@ fn a_calm_pull_costs_one_copy_and_little_more_than_the_bound() {
         let report = of(&scenario(|it| it.nodes = nodes));
         assert_eq!((report.done, report.unfinished), (nodes, 0));
         assert!(report.egress <= 1.02, "{report:?}");
-        assert!(report.last <= 1.35 && report.p50 <= report.last, "{report:?}");
+        assert!(
+            report.last <= 1.35 && report.p50 <= report.last,
+            "{report:?}"
+        );
     }
 }
 
@@ -68,9 +93,13 @@ fn a_calm_pull_costs_one_copy_and_little_more_than_the_bound() {
 #[test]
 fn a_warm_pull_costs_the_holder_little_more_than_a_copy() {
     for (holders, held, most) in [(1, 1.0, 1.2), (3, 1.0, 1.05), (1, 0.5, 1.1)] {
-        let warm = |it: &mut Scenario| (it.nodes, it.layers, it.holders, it.held) = (16, 4, holders, held);
+        let warm =
+            |it: &mut Scenario| (it.nodes, it.layers, it.holders, it.held) = (16, 4, holders, held);
         let report = of(&scenario(warm));
-        assert!(report.unfinished == 0 && report.last <= 1.2 && report.holder <= most, "{report:?}");
+        assert!(
+            report.unfinished == 0 && report.last <= 1.2 && report.holder <= most,
+            "{report:?}"
+        );
         assert!(report.egress <= 1.02 - held, "{report:?}");
     }
 }
@@ -79,8 +108,13 @@ fn a_warm_pull_costs_the_holder_little_more_than_a_copy() {
 #[test]
 fn views_that_disagree_cost_little_more_than_one_copy() {
     for (nodes, views, seed) in [(16, 2, 1), (50, 2, 2), (100, 2, 3), (100, 2, 7), (50, 3, 1)] {
-        let report = of(&scenario(|it| (it.nodes, it.image, it.views, it.seed) = (nodes, 64 << 20, views, seed)));
-        assert!(report.unfinished == 0 && report.egress <= 1.08 && report.last <= 1.25, "{report:?}");
+        let report = of(&scenario(|it| {
+            (it.nodes, it.image, it.views, it.seed) = (nodes, 64 << 20, views, seed)
+        }));
+        assert!(
+            report.unfinished == 0 && report.egress <= 1.08 && report.last <= 1.25,
+            "{report:?}"
+        );
     }
 }
 
@@ -88,7 +122,9 @@ fn views_that_disagree_cost_little_more_than_one_copy() {
 #[test]
 fn long_ways_cost_time_and_no_copies() {
     for milliseconds in [100, 200, 300] {
-        let report = of(&scenario(|it| (it.nodes, it.latency) = (8, Duration::from_millis(milliseconds))));
+        let report = of(&scenario(|it| {
+            (it.nodes, it.latency) = (8, Duration::from_millis(milliseconds))
+        }));
         assert_eq!(report.unfinished, 0, "{report:?}");
         assert!(report.egress <= 1.2, "{milliseconds} ms: {report:?}");
     }
@@ -98,8 +134,13 @@ fn long_ways_cost_time_and_no_copies() {
 #[test]
 fn slow_links_cost_time_and_no_copies() {
     for rate in [3_000_000, 5_000_000] {
-        let report = of(&scenario(|it| (it.nodes, it.rate, it.registry_rate) = (50, rate, rate)));
-        assert!(report.unfinished == 0 && report.egress <= 1.1 && report.last <= 1.3, "{report:?}");
+        let report = of(&scenario(|it| {
+            (it.nodes, it.rate, it.registry_rate) = (50, rate, rate)
+        }));
+        assert!(
+            report.unfinished == 0 && report.egress <= 1.1 && report.last <= 1.3,
+            "{report:?}"
+        );
     }
 }
 
@@ -115,7 +156,10 @@ fn many_layers_are_fetched_by_many_and_slow_ones_hold_up_nobody() {
         it.ahead = Some(8);
     }));
     for report in [&calm, &all] {
-        assert!(report.first_byte_p50_s <= 0.25 && report.first_byte_max_s <= 0.40, "{report:?}");
+        assert!(
+            report.first_byte_p50_s <= 0.25 && report.first_byte_max_s <= 0.40,
+            "{report:?}"
+        );
     }
     for seed in 1..=6 {
         let report = of(&scenario(|it| {
@@ -129,7 +173,10 @@ fn many_layers_are_fetched_by_many_and_slow_ones_hold_up_nobody() {
 #[test]
 fn a_node_alone_reads_as_fast_as_its_link() {
     let report = of(&scenario(|it| it.nodes = 1));
-    assert!((report.egress - 1.0).abs() < 1e-9 && report.last < 1.1, "{report:?}");
+    assert!(
+        (report.egress - 1.0).abs() < 1e-9 && report.last < 1.1,
+        "{report:?}"
+    );
     // Long runs, of which there may be several at a time.
     assert!(report.registry_requests <= 4, "{report:?}");
 }
@@ -159,9 +206,13 @@ fn fetchers_that_give_nothing_are_found_out() {
     const SEEDS: u64 = 12;
     let mut copies = 0.0;
     for seed in 1..=SEEDS {
-        let lazy = |it: &mut Scenario| (it.nodes, it.image, it.lazy, it.seed) = (16, 128 << 20, 0.2, seed);
+        let lazy =
+            |it: &mut Scenario| (it.nodes, it.image, it.lazy, it.seed) = (16, 128 << 20, 0.2, seed);
         let report = of(&scenario(lazy));
-        assert!(report.unfinished == 0 && report.last <= 3.0 && report.egress <= 1.5, "{report:?}");
+        assert!(
+            report.unfinished == 0 && report.last <= 3.0 && report.egress <= 1.5,
+            "{report:?}"
+        );
         copies += report.egress / SEEDS as f64;
     }
     assert!(copies <= 1.2, "{copies}");
@@ -169,21 +220,36 @@ fn fetchers_that_give_nothing_are_found_out() {
 
 #[test]
 fn a_registry_with_trouble_is_asked_until_it_answers() {
-    let report = of(&scenario(|it| (it.registry_errors, it.registry_requests_max) = (0.3, Some(3))));
+    let report = of(&scenario(|it| {
+        (it.registry_errors, it.registry_requests_max) = (0.3, Some(3))
+    }));
     assert_eq!(report.unfinished, 0);
-    assert!(report.registry_refusals > 0 && report.egress < 1.2, "{report:?}");
+    assert!(
+        report.registry_refusals > 0 && report.egress < 1.2,
+        "{report:?}"
+    );
 }
 
 #[test]
 fn a_sweep_writes_a_table_and_a_plot() {
     let out = tempfile::tempdir().expect("there is room");
     let scenario = scenario(|it| it.image = 4 << 20);
-    let files = sweep::run(&scenario, "nodes=2,4", 2, out.path(), |_| ()).expect("it can be written");
+    let files =
+        sweep::run(&scenario, "nodes=2,4", 2, out.path(), |_| ()).expect("it can be written");
     let table = std::fs::read_to_string(&files[0]).expect("it is there");
     assert_eq!(table.lines().count(), 1 + 4);
-    assert!(table.lines().nth(3).is_some_and(|row| row.starts_with("nodes,4,1,")), "{table}");
+    assert!(
+        table
+            .lines()
+            .nth(3)
+            .is_some_and(|row| row.starts_with("nodes,4,1,")),
+        "{table}"
+    );
     let plot = std::fs::read_to_string(&files[1]).expect("it is there");
-    assert!(plot.starts_with("<svg") && plot.contains("egress / image"), "{plot}");
+    assert!(
+        plot.starts_with("<svg") && plot.contains("egress / image"),
+        "{plot}"
+    );
     assert!(sweep::run(&scenario, "knots=1", 1, out.path(), |_| ()).is_err());
     assert!(sweep::run(&scenario, "nodes=0", 1, out.path(), |_| ()).is_err());
 }

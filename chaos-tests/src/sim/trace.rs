@@ -40,7 +40,8 @@ impl Filter {
     }
 
     fn is_over(&self, at: Nanos) -> bool {
-        self.until.is_some_and(|until| at as f64 / SECOND as f64 > until)
+        self.until
+            .is_some_and(|until| at as f64 / SECOND as f64 > until)
     }
 }
 
@@ -50,7 +51,10 @@ impl Filter {
 /// If it cannot be written; the run is lost then.
 pub fn record(scenario: &Scenario, to: &mut impl Write) -> Result<Report> {
     let mut world = World::new(scenario);
-    let head = Head { scenario: scenario.clone(), plan: world.plan.clone() };
+    let head = Head {
+        scenario: scenario.clone(),
+        plan: world.plan.clone(),
+    };
     writeln!(to, "{}", serde_json::to_string(&head)?)?;
     while let Some((at, event)) = world.advance() {
         writeln!(to, "{}", line(at, &event)).context("the record cannot be written")?;
@@ -64,11 +68,18 @@ pub fn record(scenario: &Scenario, to: &mut impl Write) -> Result<Report> {
 ///
 /// # Errors
 /// If it is no record, or if something else happens than is recorded: the code decides otherwise than it did.
-pub fn replay(from: impl BufRead, filter: Filter, mut show: impl FnMut(&str)) -> Result<Option<Report>> {
+pub fn replay(
+    from: impl BufRead,
+    filter: Filter,
+    mut show: impl FnMut(&str),
+) -> Result<Option<Report>> {
     let mut lines = from.lines();
     let first = lines.next().context("the record is empty")??;
-    let head: Head = serde_json::from_str(&first).context("the first line of a record says what was played")?;
-    head.scenario.check().map_err(|problems| anyhow::anyhow!("{}", problems.join("; ")))?;
+    let head: Head =
+        serde_json::from_str(&first).context("the first line of a record says what was played")?;
+    head.scenario
+        .check()
+        .map_err(|problems| anyhow::anyhow!("{}", problems.join("; ")))?;
     let mut world = World::new(&head.scenario);
     if world.plan != head.plan {
         bail!("something else is drawn from this seed than was recorded");
@@ -77,7 +88,9 @@ pub fn replay(from: impl BufRead, filter: Filter, mut show: impl FnMut(&str)) ->
         let happens = line(at, &event);
         match lines.next().transpose()? {
             Some(recorded) if recorded == happens => {}
-            Some(recorded) => bail!("something else happens:\n  recorded {recorded}\n  now      {happens}"),
+            Some(recorded) => {
+                bail!("something else happens:\n  recorded {recorded}\n  now      {happens}")
+            }
             None => bail!("the record ends, and still something happens:\n  {happens}"),
         }
         if filter.is_over(at) {

@@ -34,8 +34,19 @@ impl World {
     ) {
         let bytes = u64::from(self.layers[layer as usize].geometry.piece_length(piece));
         self.tally.control_bytes += PROOF_BYTES;
-        let flow = self.links.open(node, to, bytes, Cargo::Piece { layer, piece, ticket });
-        self.nodes[node as usize].serving.insert(ticket, (flow, self.now));
+        let flow = self.links.open(
+            node,
+            to,
+            bytes,
+            Cargo::Piece {
+                layer,
+                piece,
+                ticket,
+            },
+        );
+        self.nodes[node as usize]
+            .serving
+            .insert(ticket, (flow, self.now));
         self.begin(node);
     }
 
@@ -47,7 +58,9 @@ impl World {
     }
 
     pub(super) fn acknowledged(&mut self, node: NodeNumber, ticket: Ticket) {
-        let Some((_, since)) = self.nodes[node as usize].serving.remove(&ticket) else { return };
+        let Some((_, since)) = self.nodes[node as usize].serving.remove(&ticket) else {
+            return;
+        };
         let (took, now) = (Duration::from_nanos(self.now - since), self.instant());
         self.with(node, |core| core.handle_given(ticket, took, now));
     }
@@ -70,18 +83,29 @@ impl World {
                 *gave += left.bytes;
             }
             if let Some(flow) = self.links.flow(left.flow) {
-                self.agenda.put(left.arrives, Event::ChunkArrived(flow.to, left.flow, left.bytes));
+                self.agenda.put(
+                    left.arrives,
+                    Event::ChunkArrived(flow.to, left.flow, left.bytes),
+                );
             }
         }
         self.begin(place);
     }
 
     pub(super) fn chunk_arrived(&mut self, node: NodeNumber, id: FlowId, bytes: u64) {
-        let Some(flow) = self.links.arrived(id, bytes) else { return };
+        let Some(flow) = self.links.arrived(id, bytes) else {
+            return;
+        };
         self.begin(flow.from);
         match flow.cargo {
-            Cargo::Piece { layer, piece, ticket } => {
-                if flow.received == u64::from(self.layers[layer as usize].geometry.piece_length(piece)) {
+            Cargo::Piece {
+                layer,
+                piece,
+                ticket,
+            } => {
+                if flow.received
+                    == u64::from(self.layers[layer as usize].geometry.piece_length(piece))
+                {
                     self.links.close(id);
                     let latency = self.scenario.latency.as_nanos() as Nanos;
                     self.after(latency, Event::Acknowledged(flow.from, ticket));
@@ -96,12 +120,15 @@ impl World {
 
     /// Lets a run be read a piece further. The request goes out with the first.
     pub(super) fn read_run(&mut self, node: NodeNumber, layer: Layer, run: RunId) {
-        let Some(open) = self.pull(node, layer).runs.get_mut(&run) else { return };
+        let Some(open) = self.pull(node, layer).runs.get_mut(&run) else {
+            return;
+        };
         open.credit += 1;
         if !std::mem::replace(&mut open.asked, true) {
             self.tally.registry_requests += 1;
             self.tally.control_bytes += REQUEST_BYTES;
-            let wait = (self.scenario.latency * 2 + self.scenario.registry_latency).as_nanos() as Nanos;
+            let wait =
+                (self.scenario.latency * 2 + self.scenario.registry_latency).as_nanos() as Nanos;
             return self.after(wait, Event::RegistryAnswers(node, layer, run));
         }
         self.allow(node, layer, run);
@@ -109,12 +136,18 @@ impl World {
 
     fn allow(&mut self, node: NodeNumber, layer: Layer, run: RunId) {
         let geometry = self.layers[layer as usize].geometry;
-        let Some(open) = self.pull(node, layer).runs.get(&run) else { return };
+        let Some(open) = self.pull(node, layer).runs.get(&run) else {
+            return;
+        };
         let Some(flow) = open.flow else { return };
         let bytes = |pieces: u32| {
             let first = open.pieces.first;
             let end = (first.0 + pieces.min(open.pieces.count)).min(geometry.pieces());
-            let until = if end == geometry.pieces() { geometry.length() } else { geometry.offset(PieceIndex(end)) };
+            let until = if end == geometry.pieces() {
+                geometry.length()
+            } else {
+                geometry.offset(PieceIndex(end))
+            };
             until - geometry.offset(first)
         };
         let (whole, credited) = (bytes(open.pieces.count), bytes(open.credit));
@@ -126,16 +159,24 @@ impl World {
         if !self.pull(node, layer).runs.contains_key(&run) {
             return;
         }
-        if self.scenario.registry_requests_max.is_some_and(|max| self.registry_open >= max) {
+        if self
+            .scenario
+            .registry_requests_max
+            .is_some_and(|max| self.registry_open >= max)
+        {
             self.tally.registry_refusals += 1;
             return self.run_fails(node, layer, run, OriginFailure::Busy(RETRY_AFTER));
         }
-        if self.scenario.registry_errors > 0.0 && self.rng.random_bool(self.scenario.registry_errors) {
+        if self.scenario.registry_errors > 0.0
+            && self.rng.random_bool(self.scenario.registry_errors)
+        {
             self.tally.registry_refusals += 1;
             return self.run_fails(node, layer, run, OriginFailure::Transient);
         }
         self.registry_open += 1;
-        let flow = self.links.open(self.registry, node, 0, Cargo::Run { layer, run });
+        let flow = self
+            .links
+            .open(self.registry, node, 0, Cargo::Run { layer, run });
         if let Some(open) = self.pull(node, layer).runs.get_mut(&run) {
             open.flow = Some(flow);
         }
@@ -158,10 +199,15 @@ impl World {
             if open.next == open.pieces.end() {
                 self.stop_run(node, layer, run);
             }
-            if self.task(node, layer).is_some_and(|task| task.have().contains(piece)) {
+            if self
+                .task(node, layer)
+                .is_some_and(|task| task.have().contains(piece))
+            {
                 self.tally.wasted_bytes += u64::from(geometry.piece_length(piece));
             }
-            self.tell(node, layer, |task| task.handle_origin_piece(run, piece, now));
+            self.tell(node, layer, |task| {
+                task.handle_origin_piece(run, piece, now)
+            });
             self.came(node, layer);
         }
         if !whole {
@@ -177,7 +223,9 @@ impl World {
     }
 
     pub(super) fn stop_run(&mut self, node: NodeNumber, layer: Layer, run: RunId) {
-        let Some(open) = self.pull(node, layer).runs.remove(&run) else { return };
+        let Some(open) = self.pull(node, layer).runs.remove(&run) else {
+            return;
+        };
         if let Some(flow) = open.flow {
             self.links.close(flow);
             self.registry_open -= 1;

@@ -153,20 +153,33 @@ impl World {
     /// # Panics
     /// With a scenario that [`Scenario::check`] refuses.
     #[must_use]
-    #[allow(clippy::expect_used, reason = "whoever plays a scenario has checked it")]
+    #[allow(
+        clippy::expect_used,
+        reason = "whoever plays a scenario has checked it"
+    )]
     pub fn new(scenario: &Scenario) -> Self {
         let geometry = scenario.geometry().expect("the scenario was checked");
         let tuning = scenario.tuning().expect("the scenario was checked");
         let mut rng = StdRng::seed_from_u64(scenario.seed);
         let plan = Plan::draw(scenario, &mut rng);
-        let layers: Vec<Content> =
-            (0..scenario.layers).map(|layer| Content { id: plan::task(layer, scenario.seed), geometry }).collect();
-        let names: Vec<NodeId> = (0..scenario.nodes).map(|number| plan::name(number, scenario.seed)).collect();
+        let layers: Vec<Content> = (0..scenario.layers)
+            .map(|layer| Content {
+                id: plan::task(layer, scenario.seed),
+                geometry,
+            })
+            .collect();
+        let names: Vec<NodeId> = (0..scenario.nodes)
+            .map(|number| plan::name(number, scenario.seed))
+            .collect();
         // A sender hears that a chunk has arrived when it does.
-        let wire = u128::from(scenario.rate) * scenario.latency.as_nanos() / (8 * u128::from(super::agenda::SECOND));
+        let wire = u128::from(scenario.rate) * scenario.latency.as_nanos()
+            / (8 * u128::from(super::agenda::SECOND));
         let mut links = Links::new(u64::from(geometry.piece_size().bytes()), wire as u64);
         let mut agenda = Agenda::default();
-        let (mut cores, mut nodes) = (Vec::with_capacity(names.len()), Vec::with_capacity(names.len()));
+        let (mut cores, mut nodes) = (
+            Vec::with_capacity(names.len()),
+            Vec::with_capacity(names.len()),
+        );
         for (number, (id, planned)) in (0..).zip(names.iter().zip(&plan.nodes)) {
             links.add(planned.out, scenario.rate);
             let mut core = Core::new(*id, tuning, rng.random());
@@ -193,7 +206,10 @@ impl World {
             plan,
             disturbed: false,
             rng,
-            tally: Tally { held_bytes: vec![0; scenario.holders as usize], ..Tally::default() },
+            tally: Tally {
+                held_bytes: vec![0; scenario.holders as usize],
+                ..Tally::default()
+            },
             scenario: scenario.clone(),
         }
     }
@@ -277,15 +293,21 @@ impl World {
 /// For each view and layer: the members in order, as many as may ever be asked. Each view lacks the homes of those before it.
 fn ranks(scenario: &Scenario, layers: &[Content], names: &[NodeId]) -> Ranks {
     // Homes are asked, others are told, itself left out; so many may die and be passed over.
-    let kept = HOMES.max(Tuning::DEFAULT.homes_told + 1) + (scenario.kill + scenario.freeze) as usize;
+    let kept =
+        HOMES.max(Tuning::DEFAULT.homes_told + 1) + (scenario.kill + scenario.freeze) as usize;
     let mut hidden: BTreeSet<NodeId> = BTreeSet::new();
     (0..scenario.views)
         .map(|_| {
-            let members: Vec<NodeId> = names.iter().filter(|name| !hidden.contains(name)).copied().collect();
+            let members: Vec<NodeId> = names
+                .iter()
+                .filter(|name| !hidden.contains(name))
+                .copied()
+                .collect();
             let ranks: Vec<Vec<NodeId>> = layers
                 .iter()
                 .map(|layer| {
-                    let mut order = rendezvous::order(&layer.id, members.iter().map(|id| (*id, Role::Node)));
+                    let mut order =
+                        rendezvous::order(&layer.id, members.iter().map(|id| (*id, Role::Node)));
                     order.truncate(kept);
                     order
                 })
@@ -326,12 +348,20 @@ impl Node {
     /// The members in rank for a layer that it does not know to be down.
     pub(super) fn ranked(&self, ranks: &Ranks, layer: Layer) -> impl Iterator<Item = NodeId> {
         let known = |id: &NodeId| *id == self.id || !self.gone.contains(&plan::number(*id));
-        ranks[self.plan.view as usize][layer as usize].iter().copied().filter(known)
+        ranks[self.plan.view as usize][layer as usize]
+            .iter()
+            .copied()
+            .filter(known)
     }
 
     /// Whether its membership has another one in it.
     pub(super) fn knows(&self, ranks: &Ranks, other: NodeId) -> bool {
-        let mut homes = ranks.iter().take(self.plan.view as usize).flatten().flat_map(|rank| rank.iter().take(HOMES));
-        other == self.id || !self.gone.contains(&plan::number(other)) && !homes.any(|home| *home == other)
+        let mut homes = ranks
+            .iter()
+            .take(self.plan.view as usize)
+            .flatten()
+            .flat_map(|rank| rank.iter().take(HOMES));
+        other == self.id
+            || !self.gone.contains(&plan::number(other)) && !homes.any(|home| *home == other)
     }
 }

@@ -77,7 +77,13 @@ struct Target {
 impl Target {
     /// One of which nothing is known yet.
     fn new(name: Name, port: u16) -> Self {
-        Self { name, port, addresses: BTreeSet::new(), ttl: Duration::MAX, complete: true }
+        Self {
+            name,
+            port,
+            addresses: BTreeSet::new(),
+            ttl: Duration::MAX,
+            complete: true,
+        }
     }
 }
 
@@ -121,16 +127,33 @@ impl Asker {
             if too_many {
                 return Err(Failure::TooMany);
             }
-            let ttl = if ttl == Duration::MAX { TTL_UNSAID } else { ttl };
-            let nothing = Round { seeds: BTreeSet::new(), ttl, complete: true };
-            return if answered { Ok(nothing) } else { Err(Failure::Refused) };
+            let ttl = if ttl == Duration::MAX {
+                TTL_UNSAID
+            } else {
+                ttl
+            };
+            let nothing = Round {
+                seeds: BTreeSet::new(),
+                ttl,
+                complete: true,
+            };
+            return if answered {
+                Ok(nothing)
+            } else {
+                Err(Failure::Refused)
+            };
         };
         let target = addresses(&resolver, parse(&name)?, query.port).await?;
         Ok(self.round(vec![target], ttl))
     }
 
     /// The addresses of the targets of SRV records. Weights and priorities say whom to prefer; all of them are seeds.
-    async fn targets(&mut self, resolver: &TokioResolver, lookup: &Lookup, mut ttl: Duration) -> Round {
+    async fn targets(
+        &mut self,
+        resolver: &TokioResolver,
+        lookup: &Lookup,
+        mut ttl: Duration,
+    ) -> Round {
         let mut targets = BTreeSet::new();
         for record in lookup.answers() {
             ttl = ttl.min(lives(record));
@@ -143,7 +166,11 @@ impl Asker {
         }
         let surplus = targets.len().saturating_sub(SEEDS_PER_SOURCE_MAX);
         if surplus > 0 {
-            tracing::debug!(surplus, kept = SEEDS_PER_SOURCE_MAX, "more SRV records than seeds are kept");
+            tracing::debug!(
+                surplus,
+                kept = SEEDS_PER_SOURCE_MAX,
+                "more SRV records than seeds are kept"
+            );
         }
         let found = stream::iter(targets.into_iter().take(SEEDS_PER_SOURCE_MAX)).map(|(name, port)| async move {
             if let Some(target) = brought_along(lookup, &name, port) {
@@ -161,14 +188,25 @@ impl Asker {
     /// Puts a round together, with what is known from before where a question was not answered.
     fn round(&mut self, targets: Vec<Target>, ttl: Duration) -> Round {
         let mut known = BTreeMap::new();
-        let mut round = Round { seeds: BTreeSet::new(), ttl, complete: true };
+        let mut round = Round {
+            seeds: BTreeSet::new(),
+            ttl,
+            complete: true,
+        };
         for mut target in targets {
             if !target.complete {
                 round.complete = false;
-                target.addresses.extend(self.known.get(&target.name).into_iter().flatten());
+                target
+                    .addresses
+                    .extend(self.known.get(&target.name).into_iter().flatten());
             }
             round.ttl = round.ttl.min(target.ttl);
-            round.seeds.extend(target.addresses.iter().map(|ip| SocketAddr::new(*ip, target.port)));
+            round.seeds.extend(
+                target
+                    .addresses
+                    .iter()
+                    .map(|ip| SocketAddr::new(*ip, target.port)),
+            );
             known.insert(target.name, target.addresses);
         }
         if round.ttl == Duration::MAX {
@@ -185,13 +223,15 @@ fn resolver(servers: &[SocketAddr]) -> Result<TokioResolver, Failure> {
         TokioResolver::builder_tokio().map_err(Failure::System)?
     } else {
         let server = |server: &SocketAddr| {
-            let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
-                connection.port = server.port();
-                connection
-            });
+            let connections =
+                [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
+                    connection.port = server.port();
+                    connection
+                });
             NameServerConfig::new(server.ip(), true, connections.into())
         };
-        let config = ResolverConfig::from_parts(None, Vec::new(), servers.iter().map(server).collect());
+        let config =
+            ResolverConfig::from_parts(None, Vec::new(), servers.iter().map(server).collect());
         TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
     };
     options(builder.options_mut());
@@ -204,7 +244,12 @@ pub(super) fn system_servers() -> Vec<SocketAddr> {
     let mut servers: Vec<_> = config
         .iter()
         .flat_map(|config| config.name_servers())
-        .flat_map(|server| server.connections.iter().map(|connection| SocketAddr::new(server.ip, connection.port)))
+        .flat_map(|server| {
+            server
+                .connections
+                .iter()
+                .map(|connection| SocketAddr::new(server.ip, connection.port))
+        })
         .collect();
     // Once for UDP and once for TCP.
     servers.dedup();
@@ -224,7 +269,12 @@ fn parse(name: &str) -> Result<Name, Failure> {
 async fn look_up(resolver: &TokioResolver, name: Name, kind: RecordType) -> Result<Found, Failure> {
     let error = match resolver.lookup(name, kind).await {
         // An alias without what it is an alias for comes as an answer as well.
-        Ok(lookup) if lookup.answers().iter().any(|record| record.record_type() == kind) => {
+        Ok(lookup)
+            if lookup
+                .answers()
+                .iter()
+                .any(|record| record.record_type() == kind) =>
+        {
             return Ok(Found::Records(lookup));
         }
         Ok(_) => return Ok(Found::Nothing(None)),
@@ -234,9 +284,11 @@ async fn look_up(resolver: &TokioResolver, name: Name, kind: RecordType) -> Resu
         NetError::Truncated => Ok(Found::TooMany),
         NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)) => Ok(Found::Refused),
         NetError::Dns(DnsError::NoRecordsFound(nothing)) => match nothing.response_code {
-            ResponseCode::NoError | ResponseCode::NXDomain => {
-                Ok(Found::Nothing(nothing.negative_ttl.map(|seconds| Duration::from_secs(seconds.into()))))
-            }
+            ResponseCode::NoError | ResponseCode::NXDomain => Ok(Found::Nothing(
+                nothing
+                    .negative_ttl
+                    .map(|seconds| Duration::from_secs(seconds.into())),
+            )),
             ResponseCode::Refused => Ok(Found::Refused),
             _ => Err(error.into()),
         },

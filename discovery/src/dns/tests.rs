@@ -23,13 +23,24 @@ const NAME: &str = "darter.kube-system.svc.cluster.local";
 const TTL: u32 = 1;
 
 fn start(server: &Server) -> Discovery {
-    let query = Query { name: NAME.to_owned(), port: 8002, servers: vec![server.address] };
-    Discovery::start(vec![Source::Dns(query)], vec!["10.0.0.9:8002".parse().unwrap()])
+    let query = Query {
+        name: NAME.to_owned(),
+        port: 8002,
+        servers: vec![server.address],
+    };
+    Discovery::start(
+        vec![Source::Dns(query)],
+        vec!["10.0.0.9:8002".parse().unwrap()],
+    )
 }
 
 #[test]
 fn a_port_has_its_own_name_first() {
-    let query = |name: &str| Query { name: name.to_owned(), port: 1, servers: Vec::new() };
+    let query = |name: &str| Query {
+        name: name.to_owned(),
+        port: 1,
+        servers: Vec::new(),
+    };
     assert_eq!(query("a.b").srv_names(), ["_gossip._udp.a.b.", "a.b."]);
     assert_eq!(query("a.b.").host_name().as_deref(), Some("a.b."));
     assert_eq!(query("_gossip._udp.a.b").srv_names(), ["_gossip._udp.a.b."]);
@@ -40,19 +51,38 @@ fn a_port_has_its_own_name_first() {
 fn waits_follow_the_ttl_and_lacking_answers_come_sooner() {
     let round = |seeds: &[&str], ttl, complete| {
         let ttl = Duration::from_secs(ttl);
-        Round { seeds: testing::seeds(seeds), ttl, complete }
+        Round {
+            seeds: testing::seeds(seeds),
+            ttl,
+            complete,
+        }
     };
     let mut backoff = Backoff::up_to(DELAY_MAX);
-    assert_eq!(next(&round(&["10.0.0.1:1"], 30, true), &mut backoff, 0.0), Duration::from_secs(30));
-    assert_eq!(next(&round(&[], 3600, true), &mut backoff, 0.0), NOTHING_MAX);
-    assert_eq!(next(&round(&["10.0.0.1:1"], 30, false), &mut backoff, 1.0), Duration::from_millis(250));
-    assert_eq!(next(&round(&["10.0.0.1:1"], 30, false), &mut backoff, 1.0), Duration::from_millis(500));
+    assert_eq!(
+        next(&round(&["10.0.0.1:1"], 30, true), &mut backoff, 0.0),
+        Duration::from_secs(30)
+    );
+    assert_eq!(
+        next(&round(&[], 3600, true), &mut backoff, 0.0),
+        NOTHING_MAX
+    );
+    assert_eq!(
+        next(&round(&["10.0.0.1:1"], 30, false), &mut backoff, 1.0),
+        Duration::from_millis(250)
+    );
+    assert_eq!(
+        next(&round(&["10.0.0.1:1"], 30, false), &mut backoff, 1.0),
+        Duration::from_millis(500)
+    );
 }
 
 #[test]
 fn answers_are_asked_for_again_when_they_run_out() {
     assert_eq!(after(Duration::from_secs(5), 0.0), Duration::from_secs(5));
-    assert_eq!(after(Duration::from_secs(5), 1.0), Duration::from_millis(5250));
+    assert_eq!(
+        after(Duration::from_secs(5), 1.0),
+        Duration::from_millis(5250)
+    );
     assert_eq!(after(Duration::ZERO, 0.0), WAIT_MIN);
     assert_eq!(after(Duration::MAX, 1.0), WAIT_MAX + SPREAD);
 }
@@ -74,20 +104,44 @@ async fn srv_records_give_ports_and_changes_are_acted_on_within_the_ttl_and_a_se
         {
             let mut zone = server.zone();
             zone.brings_along = brings_along;
-            zone.services(&format!("_gossip._udp.{NAME}."), TTL, &[("a.lab.", 9001), ("B.lab.", 9002)]);
+            zone.services(
+                &format!("_gossip._udp.{NAME}."),
+                TTL,
+                &[("a.lab.", 9001), ("B.lab.", 9002)],
+            );
             zone.services(&format!("{NAME}."), TTL, &[("a.lab.", 15001)]);
             zone.addresses("a.lab.", TTL, &["10.0.0.1"]);
             zone.addresses("b.lab.", TTL, &["10.0.0.2", "fd00::2"]);
         }
         let discovery = start(&server);
         let mut seeds = discovery.seeds.clone();
-        until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9002", "[fd00::2]:9002"]).await;
-        assert_eq!(server.zone().asked.iter().any(|(_, kind)| *kind == RecordType::A), !brings_along);
+        until(
+            &mut seeds,
+            &["10.0.0.1:9001", "10.0.0.2:9002", "[fd00::2]:9002"],
+        )
+        .await;
+        assert_eq!(
+            server
+                .zone()
+                .asked
+                .iter()
+                .any(|(_, kind)| *kind == RecordType::A),
+            !brings_along
+        );
         // First an address, then the service.
         let limit = Duration::from_secs(u64::from(TTL) + 1);
         server.zone().addresses("a.lab.", TTL, &["10.0.0.3"]);
-        assert!(until(&mut seeds, &["10.0.0.3:9001", "10.0.0.2:9002", "[fd00::2]:9002"]).await < limit);
-        server.zone().services(&format!("_gossip._udp.{NAME}."), TTL, &[("a.lab.", 9007)]);
+        assert!(
+            until(
+                &mut seeds,
+                &["10.0.0.3:9001", "10.0.0.2:9002", "[fd00::2]:9002"]
+            )
+            .await
+                < limit
+        );
+        server
+            .zone()
+            .services(&format!("_gossip._udp.{NAME}."), TTL, &[("a.lab.", 9007)]);
         assert!(until(&mut seeds, &["10.0.0.3:9007"]).await < limit);
         discovery.shutdown().await;
     }
@@ -98,19 +152,29 @@ async fn addresses_of_both_families_get_the_port_of_gossip() {
     let server = Server::start().await;
     // As a server does that knows the name, and forwards what is below it to nobody.
     server.zone().refused = Some("_gossip".to_owned());
-    server.zone().addresses(&format!("{NAME}."), TTL, &["10.0.0.1", "10.0.0.9", "127.0.0.1", "fd00::1"]);
+    server.zone().addresses(
+        &format!("{NAME}."),
+        TTL,
+        &["10.0.0.1", "10.0.0.9", "127.0.0.1", "fd00::1"],
+    );
     let discovery = start(&server);
     let mut seeds = discovery.seeds.clone();
     until(&mut seeds, &["10.0.0.1:8002", "[fd00::1]:8002"]).await;
-    server.zone().addresses(&format!("{NAME}."), TTL, &["10.0.0.4"]);
+    server
+        .zone()
+        .addresses(&format!("{NAME}."), TTL, &["10.0.0.4"]);
     let took = until(&mut seeds, &["10.0.0.4:8002"]).await;
     assert!(took < Duration::from_secs(u64::from(TTL) + 1), "{took:?}");
     // A service that appears is preferred.
-    server.zone().services(&format!("{NAME}."), TTL, &[("c.lab.", 9003)]);
+    server
+        .zone()
+        .services(&format!("{NAME}."), TTL, &[("c.lab.", 9003)]);
     server.zone().addresses("c.lab.", TTL, &["10.0.0.5"]);
     until(&mut seeds, &["10.0.0.5:9003"]).await;
     // None at all is an answer as well.
-    server.zone().services(&format!("{NAME}."), TTL, &[(".", 0)]);
+    server
+        .zone()
+        .services(&format!("{NAME}."), TTL, &[(".", 0)]);
     until(&mut seeds, &[]).await;
     discovery.shutdown().await;
 }
@@ -119,14 +183,24 @@ async fn addresses_of_both_families_get_the_port_of_gossip() {
 fn serve_agents(server: &Server, count: u32) {
     let ip = |number: u32| std::net::Ipv4Addr::from(0x0a80_0000 + number).to_string();
     let ips: Vec<String> = (1..=count).map(ip).collect();
-    let targets: Vec<String> = ips.iter().map(|ip| format!("{}.{NAME}.", ip.replace('.', "-"))).collect();
+    let targets: Vec<String> = ips
+        .iter()
+        .map(|ip| format!("{}.{NAME}.", ip.replace('.', "-")))
+        .collect();
     let mut zone = server.zone();
     for (target, ip) in targets.iter().zip(&ips) {
         zone.addresses(target, TTL, &[ip]);
     }
-    let services: Vec<_> = targets.iter().map(|target| (target.as_str(), 8002)).collect();
+    let services: Vec<_> = targets
+        .iter()
+        .map(|target| (target.as_str(), 8002))
+        .collect();
     zone.services(&format!("_gossip._udp.{NAME}."), TTL, &services);
-    zone.addresses(&format!("{NAME}."), TTL, &ips.iter().map(String::as_str).collect::<Vec<_>>());
+    zone.addresses(
+        &format!("{NAME}."),
+        TTL,
+        &ips.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
 }
 
 #[tokio::test]
@@ -138,8 +212,15 @@ async fn a_service_whose_records_do_not_fit_into_an_answer_is_found_by_its_addre
         let discovery = start(&server);
         let found = |seeds: &BTreeSet<SocketAddr>| seeds.len() == SEEDS_PER_SOURCE_MAX;
         let mut seeds = discovery.seeds.clone();
-        tokio::time::timeout(DEADLINE, seeds.wait_for(found)).await.unwrap().unwrap();
-        let by_address = server.zone().asked.iter().any(|(_, kind)| *kind == RecordType::A);
+        tokio::time::timeout(DEADLINE, seeds.wait_for(found))
+            .await
+            .unwrap()
+            .unwrap();
+        let by_address = server
+            .zone()
+            .asked
+            .iter()
+            .any(|(_, kind)| *kind == RecordType::A);
         assert_eq!(by_address, count > 300, "{count}");
         discovery.shutdown().await;
     }
@@ -150,18 +231,31 @@ async fn more_addresses_than_an_answer_holds_are_the_operators_to_solve() {
     let server = Server::start().await;
     serve_agents(&server, 5000);
     let mut asker = Asker::default();
-    let query = |name: &str| Query { name: name.to_owned(), port: 8002, servers: vec![server.address] };
+    let query = |name: &str| Query {
+        name: name.to_owned(),
+        port: 8002,
+        servers: vec![server.address],
+    };
     for name in [NAME, &format!("_gossip._udp.{NAME}")] {
         let asked = asker.ask(&query(name)).await;
-        assert!(matches!(asked, Err(ask::Failure::TooMany)), "{name}: {asked:?}");
+        assert!(
+            matches!(asked, Err(ask::Failure::TooMany)),
+            "{name}: {asked:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn the_last_good_answer_outlives_the_server() {
-    for mood in [Mood::Fails(ResponseCode::ServFail), Mood::Fails(ResponseCode::Refused), Mood::Silent] {
+    for mood in [
+        Mood::Fails(ResponseCode::ServFail),
+        Mood::Fails(ResponseCode::Refused),
+        Mood::Silent,
+    ] {
         let server = Server::start().await;
-        server.zone().addresses(&format!("{NAME}."), TTL, &["10.0.0.1"]);
+        server
+            .zone()
+            .addresses(&format!("{NAME}."), TTL, &["10.0.0.1"]);
         let discovery = start(&server);
         let mut seeds = discovery.seeds.clone();
         until(&mut seeds, &["10.0.0.1:8002"]).await;
@@ -170,8 +264,14 @@ async fn the_last_good_answer_outlives_the_server() {
         let before = server.zone().asked.len();
         // It is asked several times, in vain.
         asked(|| server.zone().asked.len() >= before + 4).await;
-        assert!(!seeds.has_changed().unwrap(), "{mood:?}: {:?}", *seeds.borrow());
-        server.zone().addresses(&format!("{NAME}."), TTL, &["10.0.0.2"]);
+        assert!(
+            !seeds.has_changed().unwrap(),
+            "{mood:?}: {:?}",
+            *seeds.borrow()
+        );
+        server
+            .zone()
+            .addresses(&format!("{NAME}."), TTL, &["10.0.0.2"]);
         server.zone().mood = Mood::Answers;
         until(&mut seeds, &["10.0.0.2:8002"]).await;
         discovery.shutdown().await;
@@ -184,7 +284,11 @@ async fn a_target_that_fails_keeps_what_it_had() {
     {
         let mut zone = server.zone();
         zone.brings_along = false;
-        zone.services(&format!("{NAME}."), TTL, &[("a.lab.", 9001), ("b.lab.", 9002)]);
+        zone.services(
+            &format!("{NAME}."),
+            TTL,
+            &[("a.lab.", 9001), ("b.lab.", 9002)],
+        );
         zone.addresses("a.lab.", TTL, &["10.0.0.1"]);
         zone.addresses("b.lab.", TTL, &["10.0.0.2"]);
     }
@@ -200,15 +304,25 @@ async fn a_target_that_fails_keeps_what_it_had() {
 #[tokio::test]
 async fn a_large_answer_comes_over_tcp_and_is_bounded() {
     let server = Server::start().await;
-    let hosts: Vec<String> = (0..300).map(|host| format!("h{host:03}.a-rather-long-name-of-a-rack.lab.")).collect();
+    let hosts: Vec<String> = (0..300)
+        .map(|host| format!("h{host:03}.a-rather-long-name-of-a-rack.lab."))
+        .collect();
     let targets: Vec<(&str, u16)> = hosts.iter().map(|host| (host.as_str(), 9001)).collect();
     server.zone().services(&format!("{NAME}."), TTL, &targets);
     for (at, host) in hosts.iter().enumerate() {
-        server.zone().addresses(host, TTL, &[&format!("10.0.{}.{}", 1 + at / 200, 1 + at % 200)]);
+        server.zone().addresses(
+            host,
+            TTL,
+            &[&format!("10.0.{}.{}", 1 + at / 200, 1 + at % 200)],
+        );
     }
     let discovery = start(&server);
     let mut seeds = discovery.seeds.clone();
-    let full = tokio::time::timeout(DEADLINE, seeds.wait_for(|now| !now.is_empty())).await.unwrap().unwrap().clone();
+    let full = tokio::time::timeout(DEADLINE, seeds.wait_for(|now| !now.is_empty()))
+        .await
+        .unwrap()
+        .unwrap()
+        .clone();
     assert_eq!(full.len(), crate::index::SEEDS_PER_SOURCE_MAX);
     assert!(full.contains(&"10.0.1.1:9001".parse().unwrap()));
     assert!(server.zone().over_tcp > 0);
@@ -223,7 +337,9 @@ async fn without_a_server_the_first_round_ends_all_the_same() {
     first_round(&discovery).await;
     assert_eq!(*discovery.seeds.borrow(), testing::seeds(&[]));
     server.zone().mood = Mood::Answers;
-    server.zone().addresses(&format!("{NAME}."), TTL, &["10.0.0.1"]);
+    server
+        .zone()
+        .addresses(&format!("{NAME}."), TTL, &["10.0.0.1"]);
     until(&mut discovery.seeds.clone(), &["10.0.0.1:8002"]).await;
     discovery.shutdown().await;
 }

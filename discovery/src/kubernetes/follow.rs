@@ -75,7 +75,11 @@ pub(super) enum Failure {
     Expired,
     /// The server's.
     #[error("the API server refuses ({code}): {message}")]
-    Refused { code: u16, message: String, pause: Option<Duration> },
+    Refused {
+        code: u16,
+        message: String,
+        pause: Option<Duration>,
+    },
     /// The server's, or the network's.
     #[error("the API server cannot be reached: {0}")]
     Unreachable(String),
@@ -98,7 +102,12 @@ impl Failure {
 
     /// How long the server wants to be left alone.
     pub(super) fn pause(&self) -> Duration {
-        let Self::Refused { pause: Some(pause), .. } = self else { return Duration::ZERO };
+        let Self::Refused {
+            pause: Some(pause), ..
+        } = self
+        else {
+            return Duration::ZERO;
+        };
         (*pause).min(PAUSE_MAX)
     }
 }
@@ -152,14 +161,21 @@ struct Outage {
 impl Outage {
     /// Counts a failure. Returns whether to tell of it.
     fn is_news(&mut self, failure: &Failure) -> bool {
-        let count = if failure.is_for_the_operator() { &mut self.for_the_operator } else { &mut self.others };
+        let count = if failure.is_for_the_operator() {
+            &mut self.for_the_operator
+        } else {
+            &mut self.others
+        };
         *count = count.saturating_add(1);
         *count == TOLD_AT
     }
 
     /// Returns whether anybody was told of it.
     fn end(&mut self) -> bool {
-        let Self { for_the_operator, others } = std::mem::take(self);
+        let Self {
+            for_the_operator,
+            others,
+        } = std::mem::take(self);
         for_the_operator.max(others) >= TOLD_AT
     }
 }
@@ -220,9 +236,14 @@ impl<K: Seeds> Follower<K> {
         let mut token: Option<String> = None;
         let mut version = String::new();
         for pages in 1..=PAGES_MAX {
-            let page = timeout(ANSWER_MAX, self.server.page(token)).await.unwrap_or(Err(Failure::Late))?;
+            let page = timeout(ANSWER_MAX, self.server.page(token))
+                .await
+                .unwrap_or(Err(Failure::Late))?;
             for object in &page.items {
-                objects.set(object.metadata().name.clone(), object.seeds(self.server.query.port));
+                objects.set(
+                    object.metadata().name.clone(),
+                    object.seeds(self.server.query.port),
+                );
             }
             version = page.metadata.resource_version.unwrap_or_default();
             token = page.metadata.continue_.filter(|token| !token.is_empty());
@@ -251,12 +272,15 @@ impl<K: Seeds> Follower<K> {
     /// Takes changes over until there are no more of this watch.
     async fn watch(&mut self, version: &str) -> Result<(), Failure> {
         let lives = WATCH.mul_f64(1.0 + rand::random::<f64>());
-        let asked = timeout(ANSWER_MAX, self.server.watch(version, lives)).await.unwrap_or(Err(Failure::Late));
+        let asked = timeout(ANSWER_MAX, self.server.watch(version, lives))
+            .await
+            .unwrap_or(Err(Failure::Late));
         if matches!(asked, Err(Failure::Expired)) {
             self.version = None;
         }
         let body = StreamReader::new(asked?.into_data_stream().map_err(io::Error::other));
-        let lines = AnyDelimiterCodec::new_with_max_length(b"\n".to_vec(), Vec::new(), EVENT_BYTES_MAX);
+        let lines =
+            AnyDelimiterCodec::new_with_max_length(b"\n".to_vec(), Vec::new(), EVENT_BYTES_MAX);
         let mut lines = FramedRead::new(body, lines);
         let started = Instant::now();
         loop {
@@ -269,10 +293,12 @@ impl<K: Seeds> Follower<K> {
             let taken = match line {
                 Ok(line) if line.is_empty() => continue,
                 Ok(line) => self.take(&line).await,
-                Err(AnyDelimiterCodecError::Io(error)) => return Err(Failure::Broken(error.to_string())),
-                Err(AnyDelimiterCodecError::MaxChunkLengthExceeded) => {
-                    Err(Failure::Malformed(format!("a line is longer than {EVENT_BYTES_MAX} bytes")))
+                Err(AnyDelimiterCodecError::Io(error)) => {
+                    return Err(Failure::Broken(error.to_string()));
                 }
+                Err(AnyDelimiterCodecError::MaxChunkLengthExceeded) => Err(Failure::Malformed(
+                    format!("a line is longer than {EVENT_BYTES_MAX} bytes"),
+                )),
             };
             if taken.is_err() {
                 // Whatever is wrong with a line, what it should have said is not known.
@@ -300,7 +326,11 @@ impl<K: Seeds> Follower<K> {
         };
         self.went_well();
         self.backoff.succeeded();
-        self.version = object.metadata().resource_version.clone().or_else(|| self.version.take());
+        self.version = object
+            .metadata()
+            .resource_version
+            .clone()
+            .or_else(|| self.version.take());
         if self.objects.set(object.metadata().name.clone(), seeds) {
             self.publish().await;
         }
@@ -308,7 +338,11 @@ impl<K: Seeds> Follower<K> {
     }
 
     async fn publish(&self) {
-        let update = Update { source: self.source, seeds: self.objects.seeds(), complete: true };
+        let update = Update {
+            source: self.source,
+            seeds: self.objects.seeds(),
+            complete: true,
+        };
         // That nobody listens any more ends all of this, elsewhere.
         let _ = self.updates.send(update).await;
     }
@@ -327,10 +361,16 @@ impl<K: Seeds> Follower<K> {
             tracing::debug!(source = self.source.0, %failure, "seeds cannot be asked for, it is tried again");
         }
         match failure {
-            Failure::Configuration(_) | Failure::Forbidden { .. } | Failure::Unreachable(_) | Failure::Late => {
+            Failure::Configuration(_)
+            | Failure::Forbidden { .. }
+            | Failure::Unreachable(_)
+            | Failure::Late => {
                 self.server.client = None;
             }
-            Failure::Expired | Failure::Refused { .. } | Failure::Broken(_) | Failure::Malformed(_) => {}
+            Failure::Expired
+            | Failure::Refused { .. }
+            | Failure::Broken(_)
+            | Failure::Malformed(_) => {}
         }
     }
 }
@@ -341,9 +381,16 @@ mod tests {
 
     #[test]
     fn each_kind_of_failure_is_told_once_an_outage() {
-        let (away, forbidden) = (Failure::Late, Failure::Forbidden { code: 401, message: String::new() });
+        let (away, forbidden) = (
+            Failure::Late,
+            Failure::Forbidden {
+                code: 401,
+                message: String::new(),
+            },
+        );
         let mut outage = Outage::default();
-        let mut told = |failure: &Failure| (0..5).map(|_| outage.is_news(failure)).collect::<Vec<_>>();
+        let mut told =
+            |failure: &Failure| (0..5).map(|_| outage.is_news(failure)).collect::<Vec<_>>();
         assert_eq!(told(&away), [false, false, true, false, false]);
         assert_eq!(told(&forbidden), [false, false, true, false, false]);
         assert!(outage.end() && !outage.end());

@@ -27,7 +27,8 @@ const OBJECT_BYTES_MAX: usize = 2 << 20;
 
 /// The zone of a node; none if it has no such label. `kubeconfig` is as in [`super::Query`].
 pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
-    const FAILED: &str = "the node's zone cannot be read, this agent goes on without one and tries again";
+    const FAILED: &str =
+        "the node's zone cannot be read, this agent goes on without one and tries again";
     insist(node, FAILED, || read_zone(node, kubeconfig)).await
 }
 
@@ -36,31 +37,48 @@ async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<Strin
     // Labels alone: a node's status has a line for each of its images.
     let request = nodes().get_metadata(node, &GetParams::default());
     let object: Node = body(send(&client, request).await?, OBJECT_BYTES_MAX).await?;
-    Ok(object.metadata.labels.and_then(|mut labels| labels.remove(ZONE)).filter(|zone| !zone.is_empty()))
+    Ok(object
+        .metadata
+        .labels
+        .and_then(|mut labels| labels.remove(ZONE))
+        .filter(|zone| !zone.is_empty()))
 }
 
 /// Takes the taints with this key off a node. `kubeconfig` is as in [`super::Query`].
 pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
-    const FAILED: &str =
-        "the node's startup taint cannot be taken off, so no pod comes to this node; it is tried again";
+    const FAILED: &str = "the node's startup taint cannot be taken off, so no pod comes to this node; it is tried again";
     if insist(node, FAILED, || remove_taint(node, key, kubeconfig)).await {
-        tracing::info!(node, key, "the node's startup taint is taken off: pods may come");
+        tracing::info!(
+            node,
+            key,
+            "the node's startup taint is taken off: pods may come"
+        );
     }
 }
 
 /// Returns whether there was one.
 async fn remove_taint(node: &str, key: &str, kubeconfig: Option<&Path>) -> Result<bool, Failure> {
     let client = connect(kubeconfig).await?;
-    let object: Node = body(send(&client, nodes().get(node, &GetParams::default())).await?, OBJECT_BYTES_MAX).await?;
+    let object: Node = body(
+        send(&client, nodes().get(node, &GetParams::default())).await?,
+        OBJECT_BYTES_MAX,
+    )
+    .await?;
     let taints = object.spec.and_then(|spec| spec.taints).unwrap_or_default();
-    let (ours, others): (Vec<_>, Vec<_>) = taints.into_iter().partition(|taint| taint["key"] == key);
+    let (ours, others): (Vec<_>, Vec<_>) =
+        taints.into_iter().partition(|taint| taint["key"] == key);
     if ours.is_empty() {
         return Ok(false);
     }
     // The list is replaced as a whole. With the version, the server refuses if somebody has changed the node in between.
     let version = object.metadata.resource_version;
-    let patch = Patch::Merge(json!({"metadata": {"resourceVersion": version}, "spec": {"taints": others}}));
-    send(&client, nodes().patch(node, &PatchParams::default(), &patch)).await?;
+    let patch =
+        Patch::Merge(json!({"metadata": {"resourceVersion": version}, "spec": {"taints": others}}));
+    send(
+        &client,
+        nodes().patch(node, &PatchParams::default(), &patch),
+    )
+    .await?;
     Ok(true)
 }
 
@@ -75,11 +93,16 @@ where
 {
     let (mut backoff, mut refusals) = (Backoff::default(), 0);
     loop {
-        let failure = match timeout(ANSWER_MAX, attempt()).await.unwrap_or(Err(Failure::Late)) {
+        let failure = match timeout(ANSWER_MAX, attempt())
+            .await
+            .unwrap_or(Err(Failure::Late))
+        {
             Ok(done) => return done,
             Err(failure) => failure,
         };
-        refusals += u32::from(failure.is_for_the_operator() || matches!(failure, Failure::Refused { code: 404, .. }));
+        refusals += u32::from(
+            failure.is_for_the_operator() || matches!(failure, Failure::Refused { code: 404, .. }),
+        );
         if refusals == REFUSALS_MAX {
             tracing::warn!(node, %failure, "{failed}");
         } else {

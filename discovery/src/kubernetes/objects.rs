@@ -55,7 +55,9 @@ mod tests {
         // An object that changes is not in its own way.
         assert!(objects.set("a".into(), other.clone()) && !objects.set("a".into(), other));
         assert_eq!(objects.addresses(), ADDRESSES_MAX);
-        assert!(objects.set("a".into(), BTreeSet::new()) && !objects.set("a".into(), BTreeSet::new()));
+        assert!(
+            objects.set("a".into(), BTreeSet::new()) && !objects.set("a".into(), BTreeSet::new())
+        );
         assert!(objects.set("b".into(), one));
         assert_eq!(objects.seeds(), BTreeSet::from([address(1)]));
     }

@@ -21,10 +21,15 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Waits until a DaemonSet of the pod's own namespace is ready on all its nodes, and deletes it.
 pub async fn finish(name: &str) {
     loop {
-        match timeout(ANSWER_MAX, delete_if_complete(name)).await.unwrap_or(Err(Failure::Late)) {
+        match timeout(ANSWER_MAX, delete_if_complete(name))
+            .await
+            .unwrap_or(Err(Failure::Late))
+        {
             Ok(true) | Err(Failure::Refused { code: 404, .. }) => return,
             Ok(false) => {}
-            Err(failure) => tracing::debug!(name, %failure, "the DaemonSet cannot be asked for, it is tried again"),
+            Err(failure) => {
+                tracing::debug!(name, %failure, "the DaemonSet cannot be asked for, it is tried again")
+            }
         }
         sleep(PAUSE).await;
     }
@@ -32,8 +37,15 @@ pub async fn finish(name: &str) {
 
 async fn delete_if_complete(name: &str) -> Result<bool, Failure> {
     let client = connect(None).await?;
-    let sets = Request::new(v1::DaemonSet::url_path(&(), Some(client.default_namespace())));
-    let set: DaemonSet = body(send(&client, sets.get(name, &GetParams::default())).await?, OBJECT_BYTES_MAX).await?;
+    let sets = Request::new(v1::DaemonSet::url_path(
+        &(),
+        Some(client.default_namespace()),
+    ));
+    let set: DaemonSet = body(
+        send(&client, sets.get(name, &GetParams::default())).await?,
+        OBJECT_BYTES_MAX,
+    )
+    .await?;
     let complete = is_complete(&set);
     if complete {
         send(&client, sets.delete(name, &DeleteParams::default())).await?;
@@ -43,7 +55,8 @@ async fn delete_if_complete(name: &str) -> Result<bool, Failure> {
 
 /// What the status says counts once the controller has seen the present specification.
 fn is_complete(set: &DaemonSet) -> bool {
-    let is_current = |status: &&DaemonSetStatus| status.observed_generation >= set.metadata.generation;
+    let is_current =
+        |status: &&DaemonSetStatus| status.observed_generation >= set.metadata.generation;
     let status = set.status.as_ref().filter(is_current);
     status.is_some_and(|status| status.number_ready == status.desired_number_scheduled)
 }
@@ -60,11 +73,16 @@ mod tests {
         let complete = |observed: i64, desired: i32, ready: i32| {
             let status = json!({"observedGeneration": observed, "desiredNumberScheduled": desired, "numberReady": ready,
                 "currentNumberScheduled": desired, "numberMisscheduled": 0});
-            is_complete(&serde_json::from_value(json!({"metadata": {"generation": 2}, "status": status})).unwrap())
+            is_complete(
+                &serde_json::from_value(json!({"metadata": {"generation": 2}, "status": status}))
+                    .unwrap(),
+            )
         };
         assert!(complete(2, 3, 3) && complete(2, 0, 0));
         assert!(!complete(2, 3, 2), "a node is missing");
         assert!(!complete(1, 0, 0), "the controller has not looked yet");
-        assert!(!is_complete(&serde_json::from_value(json!({"metadata": {"generation": 1}})).unwrap()));
+        assert!(!is_complete(
+            &serde_json::from_value(json!({"metadata": {"generation": 1}})).unwrap()
+        ));
     }
 }

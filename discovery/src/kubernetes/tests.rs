@@ -30,14 +30,26 @@ fn endpoints(ips: &[&str]) -> Value {
 }
 
 fn start(server: &Server, what: Watched) -> Discovery {
-    let query = Query { what, port: 8002, kubeconfig: Some(server.kubeconfig()) };
+    let query = Query {
+        what,
+        port: 8002,
+        kubeconfig: Some(server.kubeconfig()),
+    };
     let other: Address = OTHER.parse().unwrap();
-    let sources = vec![Source::Fixed { addresses: vec![other] }, Source::Kubernetes(query)];
+    let sources = vec![
+        Source::Fixed {
+            addresses: vec![other],
+        },
+        Source::Kubernetes(query),
+    ];
     Discovery::start(sources, vec!["10.0.0.99:9001".parse().unwrap()])
 }
 
 fn service() -> Watched {
-    Watched::Service { namespace: Some("kube-system".to_owned()), service: "darter".to_owned() }
+    Watched::Service {
+        namespace: Some("kube-system".to_owned()),
+        service: "darter".to_owned(),
+    }
 }
 
 /// Waits until the seeds of the server are these, beside the other source's; gives the time that it took.
@@ -58,7 +70,11 @@ async fn watched() -> (Server, Discovery, watch::Receiver<BTreeSet<SocketAddr>>)
 
 #[test]
 fn a_slice_says_where_gossip_is() {
-    let seeds = |slice: Value| serde_json::from_value::<EndpointSlice>(slice).unwrap().seeds(8002);
+    let seeds = |slice: Value| {
+        serde_json::from_value::<EndpointSlice>(slice)
+            .unwrap()
+            .seeds(8002)
+    };
     let slice = json!({"addressType": "IPv4", "metadata": {"name": "a"}, "ports": [{"name": "gossip", "port": 9001}],
     "endpoints": [
         {"addresses": ["10.0.0.1", "10.0.0.2"], "conditions": {"ready": true}},
@@ -68,16 +84,31 @@ fn a_slice_says_where_gossip_is() {
         {"addresses": ["fd00::6"]},
         {"addresses": ["host.example.org"]},
     ]});
-    let expected = ["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001", "10.0.0.4:9001", "[fd00::6]:9001"];
+    let expected = [
+        "10.0.0.1:9001",
+        "10.0.0.2:9001",
+        "10.0.0.3:9001",
+        "10.0.0.4:9001",
+        "[fd00::6]:9001",
+    ];
     assert_eq!(seeds(slice.clone()), testing::seeds(&expected));
-    for ports in
-        [json!(null), json!([]), json!([{"name": "peer", "port": 1}]), json!([{"name": "gossip", "port": null}])]
-    {
+    for ports in [
+        json!(null),
+        json!([]),
+        json!([{"name": "peer", "port": 1}]),
+        json!([{"name": "gossip", "port": null}]),
+    ] {
         let mut slice = slice.clone();
         slice["ports"] = ports.clone();
-        assert!(seeds(slice).iter().all(|seed| seed.port() == 8002), "{ports}");
+        assert!(
+            seeds(slice).iter().all(|seed| seed.port() == 8002),
+            "{ports}"
+        );
     }
-    assert_eq!(seeds(json!({"addressType": "IPv6", "metadata": {}, "endpoints": []})), testing::seeds(&[]));
+    assert_eq!(
+        seeds(json!({"addressType": "IPv6", "metadata": {}, "endpoints": []})),
+        testing::seeds(&[])
+    );
 }
 
 #[test]
@@ -87,26 +118,48 @@ fn a_node_says_its_internal_addresses() {
         {"type": "InternalIP", "address": "10.0.0.1"}, {"type": "InternalIP", "address": "fd00::1"},
     ]}});
     let node: Node = serde_json::from_value(node).unwrap();
-    assert_eq!(node.seeds(8002), testing::seeds(&["10.0.0.1:8002", "[fd00::1]:8002"]));
+    assert_eq!(
+        node.seeds(8002),
+        testing::seeds(&["10.0.0.1:8002", "[fd00::1]:8002"])
+    );
     assert_eq!(Node::default().seeds(8002), testing::seeds(&[]));
 }
 
 #[test]
 fn refusals_are_told_apart() {
-    let status = |reason: &str| Status { reason: reason.to_owned(), ..Status::default() };
+    let status = |reason: &str| Status {
+        reason: reason.to_owned(),
+        ..Status::default()
+    };
     assert_eq!(refusal(410, &status(""), None), Failure::Expired);
     assert_eq!(refusal(0, &status("Expired"), None), Failure::Expired);
-    assert!(matches!(refusal(403, &status("Forbidden"), None), Failure::Forbidden { code: 403, .. }));
+    assert!(matches!(
+        refusal(403, &status("Forbidden"), None),
+        Failure::Forbidden { code: 403, .. }
+    ));
     let pause = Some(Duration::from_secs(3));
-    assert_eq!(refusal(429, &status("x"), pause), Failure::Refused { code: 429, message: "x".into(), pause });
+    assert_eq!(
+        refusal(429, &status("x"), pause),
+        Failure::Refused {
+            code: 429,
+            message: "x".into(),
+            pause
+        }
+    );
 }
 
 #[tokio::test]
 async fn changes_of_slices_are_acted_on() {
     let (server, discovery, mut seeds) = watched().await;
     let first = server.state().asked[0].clone();
-    assert_eq!(first.path, "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices");
-    assert_eq!(first.parameter("labelSelector"), Some("kubernetes.io%2Fservice-name%3Ddarter"));
+    assert_eq!(
+        first.path,
+        "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices"
+    );
+    assert_eq!(
+        first.parameter("labelSelector"),
+        Some("kubernetes.io%2Fservice-name%3Ddarter")
+    );
     assert_eq!(first.authorization, "Bearer of-the-agent");
     let watch = server.state().watches()[0].clone();
     assert_eq!(watch.parameter("allowWatchBookmarks"), Some("true"));
@@ -137,13 +190,42 @@ async fn nodes_are_seeds_and_lists_come_in_pages() {
     }
     let discovery = start(&server, Watched::Nodes);
     let mut seeds = discovery.seeds.clone();
-    until(&mut seeds, &["10.0.0.1:8002", "10.0.0.2:8002", "10.0.0.3:8002", "10.0.0.4:8002", "10.0.0.5:8002"]).await;
+    until(
+        &mut seeds,
+        &[
+            "10.0.0.1:8002",
+            "10.0.0.2:8002",
+            "10.0.0.3:8002",
+            "10.0.0.4:8002",
+            "10.0.0.5:8002",
+        ],
+    )
+    .await;
     first_round(&discovery).await;
-    let pages: Vec<_> = server.state().asked.iter().filter(|asked| !asked.is_watch()).cloned().collect();
+    let pages: Vec<_> = server
+        .state()
+        .asked
+        .iter()
+        .filter(|asked| !asked.is_watch())
+        .cloned()
+        .collect();
     assert_eq!(pages.len(), 3);
-    assert!(pages.iter().all(|page| page.path == "/api/v1/nodes" && page.parameter("limit") == Some("100")));
+    assert!(
+        pages
+            .iter()
+            .all(|page| page.path == "/api/v1/nodes" && page.parameter("limit") == Some("100"))
+    );
     server.delete("node-5");
-    until(&mut seeds, &["10.0.0.1:8002", "10.0.0.2:8002", "10.0.0.3:8002", "10.0.0.4:8002"]).await;
+    until(
+        &mut seeds,
+        &[
+            "10.0.0.1:8002",
+            "10.0.0.2:8002",
+            "10.0.0.3:8002",
+            "10.0.0.4:8002",
+        ],
+    )
+    .await;
     discovery.shutdown().await;
 }
 
@@ -152,15 +234,27 @@ async fn the_zone_of_a_node_is_its_label_and_whoever_may_not_read_it_tries_again
     let server = Server::start().await;
     let kubeconfig = server.kubeconfig();
     let zone = |node| tokio::time::timeout(DEADLINE, super::zone(node, Some(&kubeconfig)));
-    server.put("a", json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "eu-1a"}}}));
-    server.put("b", json!({"metadata": {"labels": {"topology.kubernetes.io/region": "eu-1"}}}));
+    server.put(
+        "a",
+        json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "eu-1a"}}}),
+    );
+    server.put(
+        "b",
+        json!({"metadata": {"labels": {"topology.kubernetes.io/region": "eu-1"}}}),
+    );
     // Asked again as long as there is no answer.
-    server.state().list_faults.extend([Fault::Status(500), Fault::Garbage, Fault::Status(403)]);
+    server
+        .state()
+        .list_faults
+        .extend([Fault::Status(500), Fault::Garbage, Fault::Status(403)]);
     assert_eq!(zone("a").await.unwrap().as_deref(), Some("eu-1a"));
     assert_eq!(server.state().asked.len(), 4);
     assert_eq!(zone("b").await.unwrap(), None);
     assert_eq!(server.state().asked.len(), 5);
-    server.state().list_faults.extend(vec![Fault::Status(403); 5]);
+    server
+        .state()
+        .list_faults
+        .extend(vec![Fault::Status(403); 5]);
     assert_eq!(zone("a").await.unwrap().as_deref(), Some("eu-1a"));
     assert_eq!(server.state().asked.len(), 11);
 }
@@ -169,17 +263,28 @@ async fn the_zone_of_a_node_is_its_label_and_whoever_may_not_read_it_tries_again
 async fn a_node_loses_its_startup_taint_and_no_other() {
     let server = Server::start().await;
     let kubeconfig = server.kubeconfig();
-    let untaint = |node| tokio::time::timeout(DEADLINE, super::untaint(node, "example.org/wait", Some(&kubeconfig)));
+    let untaint = |node| {
+        tokio::time::timeout(
+            DEADLINE,
+            super::untaint(node, "example.org/wait", Some(&kubeconfig)),
+        )
+    };
     let taint = |key: &str, effect: &str| json!({"key": key, "value": "true", "effect": effect});
-    let others = json!([taint("gpu", "NoSchedule"), taint("example.org/waits", "NoSchedule")]);
+    let others = json!([
+        taint("gpu", "NoSchedule"),
+        taint("example.org/waits", "NoSchedule")
+    ]);
     let mut taints = others.clone();
-    taints
-        .as_array_mut()
-        .unwrap()
-        .extend([taint("example.org/wait", "NoSchedule"), taint("example.org/wait", "NoExecute")]);
+    taints.as_array_mut().unwrap().extend([
+        taint("example.org/wait", "NoSchedule"),
+        taint("example.org/wait", "NoExecute"),
+    ]);
     server.put("a", json!({"spec": {"taints": taints}}));
     // The question is refused at first, then the change: somebody else has changed the node.
-    server.state().list_faults.extend([Fault::Status(403), Fault::None, Fault::Status(409)]);
+    server
+        .state()
+        .list_faults
+        .extend([Fault::Status(403), Fault::None, Fault::Status(409)]);
     untaint("a").await.unwrap();
     assert_eq!(server.get("a")["spec"]["taints"], others);
     assert_eq!(server.state().asked.len(), 5);
@@ -191,9 +296,18 @@ async fn a_node_loses_its_startup_taint_and_no_other() {
 #[tokio::test]
 async fn without_a_namespace_it_is_that_of_the_credentials() {
     let server = Server::start().await;
-    let discovery = start(&server, Watched::Service { namespace: None, service: "darter".to_owned() });
+    let discovery = start(
+        &server,
+        Watched::Service {
+            namespace: None,
+            service: "darter".to_owned(),
+        },
+    );
     asked(|| !server.state().asked.is_empty()).await;
-    assert_eq!(server.state().asked[0].path, "/apis/discovery.k8s.io/v1/namespaces/of-the-pod/endpointslices");
+    assert_eq!(
+        server.state().asked[0].path,
+        "/apis/discovery.k8s.io/v1/namespaces/of-the-pod/endpointslices"
+    );
     discovery.shutdown().await;
 }
 
@@ -222,12 +336,25 @@ async fn a_version_that_is_too_old_costs_one_list_and_no_seeds() {
         assert_eq!(server.state().lists(), 2);
         // And on it goes.
         server.put("darter-c", endpoints(&["10.0.0.3"]));
-        assert!(until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"]).await < ACTED_ON);
+        assert!(
+            until(
+                &mut seeds,
+                &["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"]
+            )
+            .await
+                < ACTED_ON
+        );
         discovery.shutdown().await;
         drop(seeds);
-        let values = tokio::time::timeout(DEADLINE, record).await.unwrap().unwrap();
+        let values = tokio::time::timeout(DEADLINE, record)
+            .await
+            .unwrap()
+            .unwrap();
         let kept = "10.0.0.1:9001".parse().unwrap();
-        assert!(values.iter().all(|seeds| seeds.contains(&kept)), "{values:?}");
+        assert!(
+            values.iter().all(|seeds| seeds.contains(&kept)),
+            "{values:?}"
+        );
     }
 }
 
@@ -242,7 +369,10 @@ async fn a_watch_that_breaks_off_goes_on_where_it_was() {
     until(&mut seeds, &["10.0.0.1:9001"]).await;
     assert!(started.elapsed() < ACTED_ON, "{:?}", started.elapsed());
     let watches = server.state().watches();
-    let versions: Vec<_> = watches.iter().map(|watch| watch.parameter("resourceVersion").unwrap()).collect();
+    let versions: Vec<_> = watches
+        .iter()
+        .map(|watch| watch.parameter("resourceVersion").unwrap())
+        .collect();
     assert_eq!(versions[..2], ["11", "12"]);
     assert_eq!(server.state().lists(), 1);
     discovery.shutdown().await;
@@ -261,18 +391,28 @@ async fn bookmarks_are_where_a_watch_goes_on() {
     server.forget(true);
     server.cut();
     server.put("darter-c", endpoints(&["10.0.0.3"]));
-    let took = until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"]).await;
+    let took = until(
+        &mut seeds,
+        &["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"],
+    )
+    .await;
     assert!(took < ACTED_ON, "{took:?}");
     assert_eq!(server.state().lists(), 1);
-    assert_eq!(server.state().watches()[1].parameter("resourceVersion"), Some("212"));
+    assert_eq!(
+        server.state().watches()[1].parameter("resourceVersion"),
+        Some("212")
+    );
     discovery.shutdown().await;
 }
 
 #[tokio::test]
 async fn what_cannot_be_understood_makes_it_list_again() {
     let unknown = json!({"type": "SURPRISE", "object": {}}).to_string();
-    let unfit = json!({"type": "ADDED", "object": {"metadata": {"name": "x"}, "endpoints": 5}}).to_string();
-    let error = json!({"type": "ERROR", "object": {"kind": "Status", "code": 500, "message": "etcd"}}).to_string();
+    let unfit =
+        json!({"type": "ADDED", "object": {"metadata": {"name": "x"}, "endpoints": 5}}).to_string();
+    let error =
+        json!({"type": "ERROR", "object": {"kind": "Status", "code": 500, "message": "etcd"}})
+            .to_string();
     let endless = "x".repeat(3 << 20);
     for line in ["{\"type\": \"ADD", &unknown, &unfit, &error, &endless] {
         let (server, discovery, mut seeds) = watched().await;
@@ -289,8 +429,14 @@ async fn what_cannot_be_understood_makes_it_list_again() {
 async fn a_server_that_fails_is_asked_again() {
     let server = Server::start().await;
     server.put("darter-a", endpoints(&["10.0.0.1"]));
-    server.state().list_faults.extend([Fault::Status(500), Fault::Garbage, Fault::Status(503)]);
-    server.state().watch_faults.extend([Fault::Status(500), Fault::Status(429)]);
+    server
+        .state()
+        .list_faults
+        .extend([Fault::Status(500), Fault::Garbage, Fault::Status(503)]);
+    server
+        .state()
+        .watch_faults
+        .extend([Fault::Status(500), Fault::Status(429)]);
     let discovery = start(&server, service());
     let mut seeds = discovery.seeds.clone();
     // Waits of 0.25, 0.5 and 1 s at most.
@@ -298,7 +444,11 @@ async fn a_server_that_fails_is_asked_again() {
     assert!(took < ACTED_ON, "{took:?}");
     server.put("darter-b", endpoints(&["10.0.0.2"]));
     until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001"]).await;
-    assert_eq!(server.state().lists(), 4, "what was listed is not listed again");
+    assert_eq!(
+        server.state().lists(),
+        4,
+        "what was listed is not listed again"
+    );
     discovery.shutdown().await;
 }
 
@@ -306,17 +456,34 @@ async fn a_server_that_fails_is_asked_again() {
 async fn seeds_outlive_the_server_and_nothing_waits_for_it() {
     let (server, discovery, mut seeds) = watched().await;
     seeds.mark_unchanged();
-    server.state().watch_faults.extend(vec![Fault::Status(500); 3]);
+    server
+        .state()
+        .watch_faults
+        .extend(vec![Fault::Status(500); 3]);
     server.cut();
     asked(|| server.state().watches().len() >= 4).await;
     assert!(!seeds.has_changed().unwrap());
     drop(server);
     // The server is gone for good now; stopping does not wait for it.
-    tokio::time::timeout(DEADLINE, discovery.shutdown()).await.unwrap();
+    tokio::time::timeout(DEADLINE, discovery.shutdown())
+        .await
+        .unwrap();
     // One that never was holds up the first round for its patience, and no other source.
     let kubeconfig = Some(PathBuf::from("/nowhere/kubeconfig"));
-    let gone = Source::Kubernetes(Query { what: Watched::Nodes, port: 8002, kubeconfig });
-    let discovery = Discovery::start(vec![gone, Source::Fixed { addresses: vec![OTHER.parse().unwrap()] }], Vec::new());
+    let gone = Source::Kubernetes(Query {
+        what: Watched::Nodes,
+        port: 8002,
+        kubeconfig,
+    });
+    let discovery = Discovery::start(
+        vec![
+            gone,
+            Source::Fixed {
+                addresses: vec![OTHER.parse().unwrap()],
+            },
+        ],
+        Vec::new(),
+    );
     until(&mut discovery.seeds.clone(), &[]).await;
     first_round(&discovery).await;
     discovery.shutdown().await;
@@ -336,7 +503,10 @@ async fn a_slow_server_is_given_up_and_asked_again() {
 
 /// A node with its images, which is what makes nodes large; at 10.0.0.0 and as many addresses further on.
 fn node(at: u32, images: usize) -> Value {
-    let images = vec![json!({"names": [format!("registry.example.org/app@sha256:{at:064}")], "sizeBytes": 1}); images];
+    let images = vec![
+        json!({"names": [format!("registry.example.org/app@sha256:{at:064}")], "sizeBytes": 1});
+        images
+    ];
     let ip = std::net::Ipv4Addr::from(0x0a00_0000 + at).to_string();
     json!({"status": {"addresses": [{"type": "InternalIP", "address": ip}], "images": images}})
 }
@@ -376,14 +546,21 @@ async fn who_has_joined_costs_the_server_a_short_list_every_half_hour_whatever_c
     // Three pages of a hundred nodes have more addresses than are kept.
     let (requests, bytes) = cost();
     assert_eq!(requests - before.0, 3);
-    assert!(bytes - before.1 < 110 * listed / 100, "{} bytes, {listed} at the start", bytes - before.1);
+    assert!(
+        bytes - before.1 < 110 * listed / 100,
+        "{} bytes, {listed} at the start",
+        bytes - before.1
+    );
     assert_eq!(server.state().watching, 0);
 
     // Alone again, it wants to know at once.
     server.put(&name(1), node(7, 1));
     link.set_joined(false);
     let moved = |seeds: &BTreeSet<SocketAddr>| seeds.contains(&"10.0.0.7:8002".parse().unwrap());
-    tokio::time::timeout(ACTED_ON, seeds.wait_for(moved)).await.unwrap().unwrap();
+    tokio::time::timeout(ACTED_ON, seeds.wait_for(moved))
+        .await
+        .unwrap()
+        .unwrap();
     asked(|| server.state().watching == 1).await;
     discovery.shutdown().await;
 }

@@ -1,6 +1,10 @@
 //! Clients as they really ask, layer by layer, and what was fetched for them in vain.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test needs some instant to start at")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "a test needs some instant to start at"
+)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +48,10 @@ impl Shell {
     }
 
     fn list(&mut self, layers: impl IntoIterator<Item = usize>) {
-        let layers: Vec<(TaskId, u64)> = layers.into_iter().map(|layer| (task(layer), LENGTH)).collect();
+        let layers: Vec<(TaskId, u64)> = layers
+            .into_iter()
+            .map(|layer| (task(layer), LENGTH))
+            .collect();
         self.ahead.listed(self.who, &layers, self.now);
     }
 
@@ -52,7 +59,8 @@ impl Shell {
         loop {
             // What is started is not being fetched before all that is to be done has been said.
             let lacks = |task: &TaskId| self.running.contains_key(task).then_some(LENGTH);
-            let moves: Vec<Move<()>> = std::iter::from_fn(|| self.ahead.poll(lacks, self.now)).collect();
+            let moves: Vec<Move<()>> =
+                std::iter::from_fn(|| self.ahead.poll(lacks, self.now)).collect();
             if moves.is_empty() {
                 return;
             }
@@ -68,7 +76,12 @@ impl Shell {
             }
             Move::Stop { id } => {
                 self.kept.retain(|_, kept| *kept != id);
-                if let Some(task) = self.running.iter().find(|(_, running)| **running == id).map(|(task, _)| *task) {
+                if let Some(task) = self
+                    .running
+                    .iter()
+                    .find(|(_, running)| **running == id)
+                    .map(|(task, _)| *task)
+                {
                     self.running.remove(&task);
                     self.ahead.stopped(id, 40, self.now);
                 }
@@ -90,7 +103,9 @@ impl Shell {
     }
 
     fn ask_part(&mut self, layer: usize, whole: bool) {
-        let asked = self.ahead.asked(&self.who, task(layer), whole, (), self.now);
+        let asked = self
+            .ahead
+            .asked(&self.who, task(layer), whole, (), self.now);
         self.open.entry(layer).or_default().extend(asked);
         self.settle();
     }
@@ -145,7 +160,10 @@ fn a_cold_client_finds_its_next_layers_started() {
         shell.pull(&(0..12).collect::<Vec<_>>(), at_once);
         assert_eq!(shell.started, (3..12).collect::<Vec<_>>(), "{at_once}");
         assert_eq!(shell.unread(), 0, "{at_once}");
-        assert!(shell.running.is_empty() && shell.kept.is_empty(), "{at_once}");
+        assert!(
+            shell.running.is_empty() && shell.kept.is_empty(),
+            "{at_once}"
+        );
     }
 }
 
@@ -159,8 +177,15 @@ fn what_a_client_waits_for_comes_before_what_it_will_ask_for() {
     assert_eq!(shell.started, [3, 4, 5]);
     shell.done(0);
     shell.ask_part(3, true);
-    assert_eq!(shell.started, [3, 4, 5], "and again with each that it asks for");
-    assert!(!shell.running.contains_key(&task(3)) && shell.running.len() == 2, "what runs goes on");
+    assert_eq!(
+        shell.started,
+        [3, 4, 5],
+        "and again with each that it asks for"
+    );
+    assert!(
+        !shell.running.contains_key(&task(3)) && shell.running.len() == 2,
+        "what runs goes on"
+    );
     shell.given(3);
     assert_eq!(shell.started, [3, 4, 5, 6]);
     // One that goes away without a byte is not waited for.
@@ -173,7 +198,16 @@ fn what_a_client_waits_for_comes_before_what_it_will_ask_for() {
 
 #[test]
 fn whoever_lacks_one_layer_or_two_costs_nothing() {
-    for lacks in [vec![0], vec![4], vec![9], vec![0, 1], vec![8, 9], vec![2, 6], vec![0, 4, 9], vec![0, 2, 4, 6, 8]] {
+    for lacks in [
+        vec![0],
+        vec![4],
+        vec![9],
+        vec![0, 1],
+        vec![8, 9],
+        vec![2, 6],
+        vec![0, 4, 9],
+        vec![0, 2, 4, 6, 8],
+    ] {
         for at_once in [1, 3, 6] {
             let mut shell = Shell::new(0..10);
             shell.pull(&lacks, at_once);
@@ -189,7 +223,11 @@ fn docker_lacks_all_from_a_layer_on_and_reads_all_that_is_started() {
         let mut shell = Shell::new(0..10);
         shell.pull(&(first..10).collect::<Vec<_>>(), 3);
         assert_eq!(shell.unread(), 0, "{first}");
-        assert!(shell.started.iter().all(|layer| *layer >= first + EVIDENCE), "{first}: {:?}", shell.started);
+        assert!(
+            shell.started.iter().all(|layer| *layer >= first + EVIDENCE),
+            "{first}: {:?}",
+            shell.started
+        );
         assert_eq!(shell.started.is_empty(), first + EVIDENCE >= 10, "{first}");
     }
 }
@@ -198,7 +236,11 @@ fn docker_lacks_all_from_a_layer_on_and_reads_all_that_is_started() {
 fn held_layers_in_the_middle_are_given_up_when_they_are_passed_over() {
     let mut shell = Shell::new(0..10);
     (0..3).for_each(|layer| shell.ask(layer));
-    assert_eq!(shell.started, [3, 4, 5], "no more while so much is left of these");
+    assert_eq!(
+        shell.started,
+        [3, 4, 5],
+        "no more while so much is left of these"
+    );
     shell.whole(3);
     assert_eq!(shell.started, [3, 4, 5, 6]);
     shell.done(0);
@@ -224,13 +266,27 @@ fn of_a_client_that_takes_nothing_more_little_is_begun() {
         shell.whole(layer);
     }
     let bytes = LENGTH * shell.started.len() as u64;
-    assert!((AHEAD_BYTES..AHEAD_BYTES + LENGTH).contains(&bytes), "{bytes}");
-    assert_eq!(shell.ahead.deadline(), None, "nothing that may change is waited for");
+    assert!(
+        (AHEAD_BYTES..AHEAD_BYTES + LENGTH).contains(&bytes),
+        "{bytes}"
+    );
+    assert_eq!(
+        shell.ahead.deadline(),
+        None,
+        "nothing that may change is waited for"
+    );
 }
 
 #[test]
 fn little_can_be_in_vain() {
-    let has_room = |layers, bytes| Begun { left: 0, layers, bytes }.has_room();
+    let has_room = |layers, bytes| {
+        Begun {
+            left: 0,
+            layers,
+            bytes,
+        }
+        .has_room()
+    };
     assert!(has_room(0, 0) && has_room(LAYERS_MAX - 1, AHEAD_BYTES - 1));
     assert!(!has_room(LAYERS_MAX, 0) && !has_room(1, AHEAD_BYTES));
 }
@@ -265,7 +321,11 @@ fn a_client_that_wants_no_more_is_noticed_and_may_come_back() {
     // It was writing a layer to its disk.
     shell.pass(SECOND);
     shell.ask(3);
-    assert_eq!(shell.started, [3, 4, 5, 4, 5, 6], "what was given up goes on");
+    assert_eq!(
+        shell.started,
+        [3, 4, 5, 4, 5, 6],
+        "what was given up goes on"
+    );
     (4..10).for_each(|layer| {
         shell.done(layer - 3);
         shell.ask(layer);
@@ -305,7 +365,11 @@ fn clients_do_not_speak_for_each_other() {
     (0..2).for_each(|layer| shell.ask(layer));
     shell.who = "b";
     shell.ask(2);
-    assert_eq!(shell.started, [3, 4, 5, 3, 4, 5], "each for itself; the pulls are shared");
+    assert_eq!(
+        shell.started,
+        [3, 4, 5, 3, 4, 5],
+        "each for itself; the pulls are shared"
+    );
 }
 
 #[test]
@@ -315,7 +379,11 @@ fn of_two_images_that_share_layers_the_later_is_meant() {
     (0..3).for_each(|layer| shell.ask(layer));
     assert_eq!(shell.started, [13, 14, 15]);
     shell.list([0, 1, 2, 3, 4, 5]);
-    assert_eq!(shell.ahead.images.len(), 2, "the same manifest again is the same image");
+    assert_eq!(
+        shell.ahead.images.len(),
+        2,
+        "the same manifest again is the same image"
+    );
 }
 
 #[test]
@@ -332,7 +400,10 @@ fn no_more_than_the_bounds() {
     }
     shell.settle();
     assert_eq!(shell.ahead.images.len(), IMAGES_MAX);
-    assert!(shell.running.is_empty(), "what was started for a forgotten image is stopped");
+    assert!(
+        shell.running.is_empty(),
+        "what was started for a forgotten image is stopped"
+    );
     assert_eq!(shell.unread(), 40 * LAYERS_MAX as u64);
 }
 
@@ -353,7 +424,11 @@ fn it_is_looked_at_when_something_is_due() {
     let mut shell = Shell::new(0..10);
     assert_eq!(shell.ahead.deadline(), Some(shell.now + IMAGE_IDLE));
     (0..3).for_each(|layer| shell.ask(layer));
-    assert_eq!(shell.ahead.deadline(), Some(shell.now + times::PULSE), "the next waits until less is left");
+    assert_eq!(
+        shell.ahead.deadline(),
+        Some(shell.now + times::PULSE),
+        "the next waits until less is left"
+    );
     shell.done(1);
     assert_eq!(shell.ahead.deadline(), Some(shell.now + times::GONE));
     shell.pass(times::GONE);

@@ -22,14 +22,23 @@ fn cut(length: u64) -> Geometry {
 }
 
 fn event(author: u16, epoch: u64, sequence: u64, body: EventBody) -> Event {
-    Event { author: node(author), epoch, sequence, body }
+    Event {
+        author: node(author),
+        epoch,
+        sequence,
+        body,
+    }
 }
 
 /// What anybody can see of a task.
 type View = (TaskId, Vec<(NodeId, u8)>, Option<Geometry>);
 
 fn view(holdings: &Holdings) -> Vec<View> {
-    holdings.tasks.iter().map(|(task, _)| (*task, holdings.holders(task), holdings.geometry(task))).collect()
+    holdings
+        .tasks
+        .iter()
+        .map(|(task, _)| (*task, holdings.holders(task), holdings.geometry(task)))
+        .collect()
 }
 
 #[test]
@@ -38,12 +47,18 @@ fn a_task_is_started_held_and_removed() {
     assert!(holdings.apply(&event(1, 1, 1, EventBody::Start { task })));
     assert_eq!(holdings.holders(&task), [(node(1), 0)]);
     assert!(holdings.apply(&event(1, 1, 3, EventBody::Progress { task, quarters: 4 })));
-    assert!(!holdings.apply(&event(1, 1, 2, EventBody::Progress { task, quarters: 2 })), "overtaken");
+    assert!(
+        !holdings.apply(&event(1, 1, 2, EventBody::Progress { task, quarters: 2 })),
+        "overtaken"
+    );
     assert_eq!(holdings.holders(&task), [(node(1), 4)]);
     assert!(holdings.apply(&event(1, 1, 4, EventBody::Remove { task })));
     assert!(!holdings.apply(&event(1, 1, 3, EventBody::Progress { task, quarters: 4 })));
     assert_eq!(holdings.holders(&task), []);
-    assert!(holdings.apply(&event(1, 2, 1, EventBody::Start { task })), "a new epoch begins anew");
+    assert!(
+        holdings.apply(&event(1, 2, 1, EventBody::Start { task })),
+        "a new epoch begins anew"
+    );
     assert_eq!(holdings.tasks().count(), 1);
 }
 
@@ -51,7 +66,15 @@ fn a_task_is_started_held_and_removed() {
 fn nonsense_changes_nothing() {
     let mut holdings = Holdings::default();
     for quarters in [0, 5, 255] {
-        assert!(!holdings.apply(&event(1, 1, 1, EventBody::Progress { task: task(1), quarters })));
+        assert!(!holdings.apply(&event(
+            1,
+            1,
+            1,
+            EventBody::Progress {
+                task: task(1),
+                quarters
+            }
+        )));
     }
     assert!(!holdings.apply(&event(1, 1, 1, EventBody::Recover { task: None })));
     assert_eq!(view(&holdings), []);
@@ -61,20 +84,44 @@ fn nonsense_changes_nothing() {
 fn a_lone_liar_does_not_cut_the_task() {
     let (mut holdings, task) = (Holdings::default(), task(1));
     for (author, length) in [(1, 1 << 20), (2, 1 << 20), (3, 7)] {
-        holdings.apply(&event(author, u64::from(author), 1, EventBody::Length { task, geometry: cut(length) }));
+        holdings.apply(&event(
+            author,
+            u64::from(author),
+            1,
+            EventBody::Length {
+                task,
+                geometry: cut(length),
+            },
+        ));
     }
     assert_eq!(holdings.geometry(&task), Some(cut(1 << 20)));
-    assert_eq!(holdings.holders(&task), [], "to know the length is not to hold");
+    assert_eq!(
+        holdings.holders(&task),
+        [],
+        "to know the length is not to hold"
+    );
 }
 
 #[test]
 fn the_dead_are_hidden_and_come_back() {
     let (mut holdings, task) = (Holdings::default(), task(1));
     holdings.apply(&event(1, 1, 1, EventBody::Progress { task, quarters: 4 }));
-    holdings.apply(&event(1, 1, 2, EventBody::Length { task, geometry: cut(9) }));
+    holdings.apply(&event(
+        1,
+        1,
+        2,
+        EventBody::Length {
+            task,
+            geometry: cut(9),
+        },
+    ));
     holdings.member_down(node(1));
     assert_eq!(holdings.holders(&task), []);
-    assert_eq!(holdings.geometry(&task), Some(cut(9)), "a length outlives who said it");
+    assert_eq!(
+        holdings.geometry(&task),
+        Some(cut(9)),
+        "a length outlives who said it"
+    );
     holdings.member_up(node(1));
     assert_eq!(holdings.holders(&task), [(node(1), 4)]);
 }
@@ -83,7 +130,12 @@ fn the_dead_are_hidden_and_come_back() {
 fn bounds_hold() {
     let mut holdings = Holdings::default();
     for number in 0..=TASKS_MAX as u16 {
-        holdings.apply(&event(1, 1, u64::from(number) + 1, EventBody::Start { task: task(number) }));
+        holdings.apply(&event(
+            1,
+            1,
+            u64::from(number) + 1,
+            EventBody::Start { task: task(number) },
+        ));
     }
     assert_eq!(holdings.tasks.len(), TASKS_MAX);
     assert_eq!(holdings.holders(&task(0)), [], "the oldest went");
@@ -93,7 +145,11 @@ fn bounds_hold() {
     for author in 2..=AUTHORS_PER_TASK_MAX as u16 + 1 {
         holdings.apply(&event(author, 1, 1, EventBody::Start { task: crowded }));
     }
-    assert_eq!(holdings.holders(&crowded).len(), AUTHORS_PER_TASK_MAX, "who holds nothing went first");
+    assert_eq!(
+        holdings.holders(&crowded).len(),
+        AUTHORS_PER_TASK_MAX,
+        "who holds nothing went first"
+    );
     holdings.apply(&event(100, 1, 1, EventBody::Start { task: crowded }));
     assert_eq!(holdings.holders(&crowded).len(), AUTHORS_PER_TASK_MAX);
     assert!(!holdings.holders(&crowded).contains(&(node(2), 0)));
@@ -103,7 +159,10 @@ fn bounds_hold() {
     }
     assert_eq!(holdings.down.len(), DOWN_MAX);
     holdings.member_up(node(2));
-    assert!(!holdings.holders(&crowded).contains(&(node(2), 0)), "forgotten for good");
+    assert!(
+        !holdings.holders(&crowded).contains(&(node(2), 0)),
+        "forgotten for good"
+    );
 }
 
 fn bodies() -> impl Strategy<Value = EventBody> {
@@ -112,7 +171,10 @@ fn bodies() -> impl Strategy<Value = EventBody> {
         task.clone().prop_map(|task| EventBody::Start { task }),
         (task.clone(), 0..6u8).prop_map(|(task, quarters)| EventBody::Progress { task, quarters }),
         task.clone().prop_map(|task| EventBody::Remove { task }),
-        (task, 1..4u64).prop_map(|(task, length)| EventBody::Length { task, geometry: cut(length) }),
+        (task, 1..4u64).prop_map(|(task, length)| EventBody::Length {
+            task,
+            geometry: cut(length)
+        }),
     ]
 }
 

@@ -51,18 +51,27 @@ impl Introductions {
     /// Takes a member in; one that is there already stays as it is.
     pub fn enter(&mut self, node: NodeId, zone: Zone, draw: u64) {
         if let Entry::Vacant(place) = self.members.entry(node) {
-            place.insert(Member { zone, draw, knows: BTreeSet::new() });
+            place.insert(Member {
+                zone,
+                draw,
+                knows: BTreeSet::new(),
+            });
             self.open.entry(zone).or_default().insert((draw, node));
         }
     }
 
     /// Forgets a member.
     pub fn leave(&mut self, node: NodeId) {
-        let Some(member) = self.members.get(&node) else { return };
+        let Some(member) = self.members.get(&node) else {
+            return;
+        };
         for other in member.knows.clone() {
             if let Some(member) = self.members.get_mut(&other) {
                 member.knows.remove(&node);
-                self.open.entry(member.zone).or_default().insert((member.draw, other));
+                self.open
+                    .entry(member.zone)
+                    .or_default()
+                    .insert((member.draw, other));
             }
         }
         if let Some(member) = self.members.remove(&node) {
@@ -73,8 +82,15 @@ impl Introductions {
     /// Everybody whom `node` knows and who is not in `without`.
     #[must_use]
     pub fn known(&self, node: NodeId, without: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let known = self.members.get(&node).into_iter().flat_map(|member| &member.knows);
-        known.filter(|other| !without.contains(*other)).copied().collect()
+        let known = self
+            .members
+            .get(&node)
+            .into_iter()
+            .flat_map(|member| &member.knows);
+        known
+            .filter(|other| !without.contains(*other))
+            .copied()
+            .collect()
     }
 
     /// Introduces `node` to random others until it knows `degree`, at most [`DEGREE`], and names those. Nobody is introduced to who
@@ -86,21 +102,34 @@ impl Introductions {
         without: &BTreeSet<NodeId>,
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
-        let Some(member) = self.members.get(&node) else { return Vec::new() };
+        let Some(member) = self.members.get(&node) else {
+            return Vec::new();
+        };
         let (zone, known) = (member.zone, member.knows.clone());
         let foreign = self.foreign(node);
         let own = known.len() - foreign;
         let elsewhere = || self.open.iter().filter(|(other, _)| **other != zone);
         // Places for other zones are kept free only where there are any.
-        let kept = if elsewhere().next().is_some() { FOREIGN.saturating_sub(foreign) } else { 0 };
-        let unfit = |other: &NodeId| *other == node || known.contains(other) || without.contains(other);
+        let kept = if elsewhere().next().is_some() {
+            FOREIGN.saturating_sub(foreign)
+        } else {
+            0
+        };
+        let unfit =
+            |other: &NodeId| *other == node || known.contains(other) || without.contains(other);
         let wanted = degree.saturating_sub(known.len() + kept);
         let mut chosen = BTreeSet::new();
         if let Some(open) = self.open.get(&zone) {
             draw(open, wanted, |other| !unfit(other), &mut chosen, rng);
         }
-        let few = if own + chosen.len() < FOREIGN_MAX { FOREIGN_MAX } else { FOREIGN };
-        let wanted = few.saturating_sub(foreign).min(DEGREE.saturating_sub(known.len() + chosen.len()));
+        let few = if own + chosen.len() < FOREIGN_MAX {
+            FOREIGN_MAX
+        } else {
+            FOREIGN
+        };
+        let wanted = few
+            .saturating_sub(foreign)
+            .min(DEGREE.saturating_sub(known.len() + chosen.len()));
         let fit = |other: &NodeId| !unfit(other) && self.foreign(*other) < FOREIGN_MAX;
         let mut others = BTreeSet::new();
         for (_, open) in elsewhere() {
@@ -108,7 +137,12 @@ impl Introductions {
         }
         // As many of each zone as of any other: names are random.
         let first = NodeId::from_bytes(rng.random());
-        chosen.extend(others.range(first..).chain(others.range(..first)).take(wanted));
+        chosen.extend(
+            others
+                .range(first..)
+                .chain(others.range(..first))
+                .take(wanted),
+        );
         for other in &chosen {
             self.acquaint(node, *other);
             self.acquaint(*other, node);
@@ -118,14 +152,22 @@ impl Introductions {
 
     /// How many that a member knows stand in other zones.
     fn foreign(&self, node: NodeId) -> usize {
-        let Some(member) = self.members.get(&node) else { return 0 };
-        let elsewhere = |other: &&NodeId| self.members.get(other).is_some_and(|other| other.zone != member.zone);
+        let Some(member) = self.members.get(&node) else {
+            return 0;
+        };
+        let elsewhere = |other: &&NodeId| {
+            self.members
+                .get(other)
+                .is_some_and(|other| other.zone != member.zone)
+        };
         member.knows.iter().filter(elsewhere).count()
     }
 
     /// Lets a member know another one.
     fn acquaint(&mut self, node: NodeId, other: NodeId) {
-        let Some(member) = self.members.get_mut(&node) else { return };
+        let Some(member) = self.members.get_mut(&node) else {
+            return;
+        };
         member.knows.insert(other);
         if member.knows.len() >= DEGREE_MAX {
             let (zone, place) = (member.zone, (member.draw, node));
@@ -154,8 +196,13 @@ fn draw(
 ) {
     while chosen.len() < wanted {
         let first = (rng.random(), NodeId::from_bytes([0; NodeId::BYTES]));
-        let mut ring = open.range(first..).chain(open.range(..first)).map(|(_, node)| node);
-        let Some(next) = ring.find(|node| fit(node) && !chosen.contains(*node)) else { return };
+        let mut ring = open
+            .range(first..)
+            .chain(open.range(..first))
+            .map(|(_, node)| node);
+        let Some(next) = ring.find(|node| fit(node) && !chosen.contains(*node)) else {
+            return;
+        };
         chosen.insert(*next);
     }
 }
@@ -168,7 +215,9 @@ mod tests {
 
     fn nodes(count: u16, zone_of: impl Fn(u16) -> Zone) -> (Introductions, Vec<NodeId>) {
         let (mut graph, mut rng) = (Introductions::default(), StdRng::seed_from_u64(5));
-        let nodes: Vec<NodeId> = (0..count).map(|_| NodeId::from_bytes(rng.random())).collect();
+        let nodes: Vec<NodeId> = (0..count)
+            .map(|_| NodeId::from_bytes(rng.random()))
+            .collect();
         for (number, node) in (0..).zip(&nodes) {
             graph.enter(*node, zone_of(number), rng.random());
             graph.introduce(*node, DEGREE, &BTreeSet::new(), &mut rng);
@@ -177,7 +226,11 @@ mod tests {
     }
 
     fn count(graph: &Introductions, node: NodeId, is: impl Fn(Zone) -> bool) -> usize {
-        graph.members[&node].knows.iter().filter(|other| is(graph.members[*other].zone)).count()
+        graph.members[&node]
+            .knows
+            .iter()
+            .filter(|other| is(graph.members[*other].zone))
+            .count()
     }
 
     #[test]
@@ -188,16 +241,39 @@ mod tests {
             graph.introduce(*node, DEGREE, &BTreeSet::new(), &mut rng);
             let known = graph.known(*node, &BTreeSet::new());
             // Who knows somewhat fewer knows everybody who may be introduced yet.
-            let alone = graph.open[&0].iter().all(|(_, other)| other == node || known.contains(other));
+            let alone = graph.open[&0]
+                .iter()
+                .all(|(_, other)| other == node || known.contains(other));
             let least = if alone { DEGREE * 4 / 5 } else { DEGREE };
-            assert!((least..=DEGREE_MAX).contains(&known.len()), "{}", known.len());
-            assert!(known.iter().all(|other| graph.members[other].knows.contains(node)));
+            assert!(
+                (least..=DEGREE_MAX).contains(&known.len()),
+                "{}",
+                known.len()
+            );
+            assert!(
+                known
+                    .iter()
+                    .all(|other| graph.members[other].knows.contains(node))
+            );
         }
         let gone = nodes[7];
         graph.leave(gone);
-        assert!(graph.members.values().all(|member| !member.knows.contains(&gone)));
-        let open = graph.members.values().filter(|member| member.knows.len() < DEGREE_MAX).count();
-        assert_eq!((graph.open[&0].len(), graph.members.len()), (open, 499), "who knows few enough is open");
+        assert!(
+            graph
+                .members
+                .values()
+                .all(|member| !member.knows.contains(&gone))
+        );
+        let open = graph
+            .members
+            .values()
+            .filter(|member| member.knows.len() < DEGREE_MAX)
+            .count();
+        assert_eq!(
+            (graph.open[&0].len(), graph.members.len()),
+            (open, 499),
+            "who knows few enough is open"
+        );
     }
 
     #[test]
@@ -209,11 +285,20 @@ mod tests {
         }
         for node in &nodes {
             let zone = graph.members[node].zone;
-            let (own, foreign) = (count(&graph, *node, |of| of == zone), count(&graph, *node, |of| of != zone));
-            assert!(own >= DEGREE - FOREIGN_MAX && (1..=FOREIGN_MAX).contains(&foreign), "{own} {foreign}");
+            let (own, foreign) = (
+                count(&graph, *node, |of| of == zone),
+                count(&graph, *node, |of| of != zone),
+            );
+            assert!(
+                own >= DEGREE - FOREIGN_MAX && (1..=FOREIGN_MAX).contains(&foreign),
+                "{own} {foreign}"
+            );
             between += foreign;
         }
-        assert!(between <= nodes.len() * FOREIGN_MAX, "{between} links between zones");
+        assert!(
+            between <= nodes.len() * FOREIGN_MAX,
+            "{between} links between zones"
+        );
     }
 
     #[test]
@@ -228,9 +313,22 @@ mod tests {
         let (newcomer, mut rng) = (NodeId::from_bytes([1; 16]), StdRng::seed_from_u64(6));
         graph.enter(newcomer, 0, 1);
         let unwanted = BTreeSet::from([nodes[0], nodes[1]]);
-        assert_eq!(graph.introduce(newcomer, DEGREE, &unwanted, &mut rng), [nodes[2]]);
+        assert_eq!(
+            graph.introduce(newcomer, DEGREE, &unwanted, &mut rng),
+            [nodes[2]]
+        );
         let without = BTreeSet::from([newcomer]);
-        assert!(graph.introduce(nodes[2], DEGREE, &without, &mut rng).is_empty(), "it knows the other two");
-        assert!(graph.known(nodes[2], &BTreeSet::from([newcomer])).iter().all(|other| *other != newcomer));
+        assert!(
+            graph
+                .introduce(nodes[2], DEGREE, &without, &mut rng)
+                .is_empty(),
+            "it knows the other two"
+        );
+        assert!(
+            graph
+                .known(nodes[2], &BTreeSet::from([newcomer]))
+                .iter()
+                .all(|other| *other != newcomer)
+        );
     }
 }

@@ -54,7 +54,12 @@ impl Leases {
     /// Nothing is lent.
     #[must_use]
     pub fn new(tuning: Tuning) -> Self {
-        Self { tuning, held: BTreeMap::new(), first: None, patience: Patience::default() }
+        Self {
+            tuning,
+            held: BTreeMap::new(),
+            first: None,
+            patience: Patience::default(),
+        }
     }
 
     /// Frees the leases of silent fetchers, and those that made no progress for [`times::TIMEOUT`]. Fetchers renew while bytes come, so a
@@ -78,7 +83,9 @@ impl Leases {
     /// Whether somebody who is not in `without` is fetching `piece`.
     #[must_use]
     pub fn covers(&self, piece: PieceIndex, without: &BTreeSet<NodeId>) -> bool {
-        self.held.values().any(|held| held.open.contains(piece) && !without.contains(&held.to))
+        self.held
+            .values()
+            .any(|held| held.open.contains(piece) && !without.contains(&held.to))
     }
 
     /// Whether somebody who is not in `without` is about to bring `piece`, for which a reader waits. Whoever has renewed a lease for
@@ -86,7 +93,10 @@ impl Leases {
     #[must_use]
     pub fn brings(&self, piece: PieceIndex, without: &BTreeSet<NodeId>, now: Instant) -> bool {
         let brings = |held: &&Held| now.saturating_duration_since(held.brought) < times::MEMORY;
-        self.held.values().filter(brings).any(|held| held.open.contains(piece) && !without.contains(&held.to))
+        self.held
+            .values()
+            .filter(brings)
+            .any(|held| held.open.contains(piece) && !without.contains(&held.to))
     }
 
     /// Whether `node`, from which something came last at `heard`, is silent.
@@ -102,7 +112,8 @@ impl Leases {
             last = last.max(Some(std::mem::replace(&mut held.alive, now)));
         }
         if let Some(last) = last {
-            self.patience.note(node, now.saturating_duration_since(last), now);
+            self.patience
+                .note(node, now.saturating_duration_since(last), now);
         }
     }
 
@@ -131,7 +142,9 @@ impl Leases {
     /// first lease of all: who takes one and gives it back again and again keeps nobody away.
     #[must_use]
     pub fn first_alone(&self, now: Instant) -> bool {
-        let early = self.first.is_some_and(|first| now.saturating_duration_since(first) < self.tuning.first_alone);
+        let early = self
+            .first
+            .is_some_and(|first| now.saturating_duration_since(first) < self.tuning.first_alone);
         early && !self.held.is_empty()
     }
 
@@ -144,23 +157,54 @@ impl Leases {
     /// How many runs `node` reads, without those whose last pieces are on their way.
     #[must_use]
     pub fn read_by(&self, node: NodeId) -> usize {
-        self.held.values().filter(|held| held.to == node && held.open.count() > LEAD).count()
+        self.held
+            .values()
+            .filter(|held| held.to == node && held.open.count() > LEAD)
+            .count()
     }
 
     /// Gives `pieces` to `node`.
-    pub fn grant(&mut self, id: LeaseId, node: NodeId, pieces: PieceRange, total: u32, now: Instant) -> Lease {
+    pub fn grant(
+        &mut self,
+        id: LeaseId,
+        node: NodeId,
+        pieces: PieceRange,
+        total: u32,
+        now: Instant,
+    ) -> Lease {
         let mut open = Bitmap::new(total);
         for piece in pieces.iter() {
             open.insert(piece);
         }
         self.first.get_or_insert(now);
-        self.held
-            .insert(id, Held { to: node, open, progress: now, brought: now, alive: now, adopted: false, whole: false });
-        Lease { id, pieces, lapse: times::TIMEOUT }
+        self.held.insert(
+            id,
+            Held {
+                to: node,
+                open,
+                progress: now,
+                brought: now,
+                alive: now,
+                adopted: false,
+                whole: false,
+            },
+        );
+        Lease {
+            id,
+            pieces,
+            lapse: times::TIMEOUT,
+        }
     }
 
     /// Gives `pieces` to `node`, which is fetching them already.
-    pub fn adopt(&mut self, id: LeaseId, node: NodeId, pieces: PieceRange, total: u32, now: Instant) -> Lease {
+    pub fn adopt(
+        &mut self,
+        id: LeaseId,
+        node: NodeId,
+        pieces: PieceRange,
+        total: u32,
+        now: Instant,
+    ) -> Lease {
         let lease = self.grant(id, node, pieces, total, now);
         if let Some(held) = self.held.get_mut(&id) {
             held.adopted = true;
@@ -169,11 +213,20 @@ impl Leases {
     }
 
     /// Gives `node` what `lacks` of the blob, to be read in one response; `None` while somebody else reads it so.
-    pub fn grant_whole(&mut self, id: LeaseId, node: NodeId, lacks: Bitmap, now: Instant) -> Option<Lease> {
+    pub fn grant_whole(
+        &mut self,
+        id: LeaseId,
+        node: NodeId,
+        lacks: Bitmap,
+        now: Instant,
+    ) -> Option<Lease> {
         if self.held.values().any(|held| held.whole) {
             return None;
         }
-        let all = PieceRange { first: PieceIndex(0), count: lacks.pieces() };
+        let all = PieceRange {
+            first: PieceIndex(0),
+            count: lacks.pieces(),
+        };
         let lease = self.grant(id, node, all, lacks.pieces(), now);
         if let Some(held) = self.held.get_mut(&id) {
             (held.open, held.whole) = (lacks, true);
@@ -184,7 +237,10 @@ impl Leases {
     /// Notes progress of `node`'s lease; `None` if it is over.
     pub fn renew(&mut self, id: LeaseId, node: NodeId, now: Instant) -> Option<()> {
         self.heard(node, now);
-        self.held.get_mut(&id).filter(|held| held.to == node)?.progress = now;
+        self.held
+            .get_mut(&id)
+            .filter(|held| held.to == node)?
+            .progress = now;
         Some(())
     }
 
@@ -202,7 +258,8 @@ impl Leases {
     /// `have` its pieces: its fetcher began under another home, most likely that one, which counts on it.
     pub fn leave(&mut self, claims: &Bitmap, have: &Bitmap) {
         for held in self.held.values_mut() {
-            held.open.remove_all(if held.adopted { have } else { claims });
+            held.open
+                .remove_all(if held.adopted { have } else { claims });
         }
         self.end_empty();
     }
@@ -210,7 +267,8 @@ impl Leases {
     /// Frees what those of `members` fetch that are at another home now, and renew nothing here.
     pub fn left_by(&mut self, members: &[NodeId], now: Instant) {
         let renews = |held: &Held| now.saturating_duration_since(held.progress) < times::SILENCE;
-        self.held.retain(|_, held| renews(held) || !members.contains(&held.to));
+        self.held
+            .retain(|_, held| renews(held) || !members.contains(&held.to));
     }
 
     fn end_empty(&mut self) {

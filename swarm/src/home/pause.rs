@@ -47,7 +47,10 @@ impl Word {
     /// Until when the registry is to be left alone as `words` say together.
     fn agree<'a>(words: impl Iterator<Item = &'a Self> + Clone) -> Option<Instant> {
         let together = |(others, longest): (usize, Duration)| {
-            let mut until: Vec<Instant> = words.clone().map(|word| word.until.min(word.first + longest)).collect();
+            let mut until: Vec<Instant> = words
+                .clone()
+                .map(|word| word.until.min(word.first + longest))
+                .collect();
             until.sort_unstable();
             until.into_iter().rev().nth(others)
         };
@@ -62,7 +65,8 @@ impl Pauses {
             words.retain(|_, word| now < word.until || now < word.first + times::WORK_MAX);
         }
         self.registries.retain(|_, words| !words.is_empty());
-        if !self.registries.contains_key(&pause.registry) && self.registries.len() >= REGISTRIES_MAX {
+        if !self.registries.contains_key(&pause.registry) && self.registries.len() >= REGISTRIES_MAX
+        {
             return;
         }
         let words = self.registries.entry(pause.registry).or_default();
@@ -71,7 +75,11 @@ impl Pauses {
         }
         let until = now + pause.left.min(times::PAUSE_MAX);
         let word = words.entry(from).or_insert(Word { first: now, until });
-        let first = if now < word.first + times::WORK_MAX { word.first } else { now };
+        let first = if now < word.first + times::WORK_MAX {
+            word.first
+        } else {
+            now
+        };
         *word = Word { first, until };
     }
 
@@ -82,7 +90,11 @@ impl Pauses {
             return;
         }
         let until = now + pause.left.min(times::STALE);
-        let work = self.working.entry(from).or_insert(Work { registry: pause.registry, since: now, until });
+        let work = self.working.entry(from).or_insert(Work {
+            registry: pause.registry,
+            since: now,
+            until,
+        });
         (work.registry, work.until) = (pause.registry, until.min(work.since + times::WORK_MAX));
     }
 
@@ -96,14 +108,28 @@ impl Pauses {
     /// How long `registry` is still to be left alone; of any, where the asker's is not known.
     #[must_use]
     pub fn left(&self, registry: Option<RegistryTag>, now: Instant) -> Option<Pause> {
-        let meant = self.registries.iter().filter(|(known, _)| registry.is_none_or(|registry| registry == **known));
+        let meant = self
+            .registries
+            .iter()
+            .filter(|(known, _)| registry.is_none_or(|registry| registry == **known));
         let pauses = meant.filter_map(|(registry, words)| {
-            let left = Word::agree(words.values())?.checked_duration_since(now).filter(|left| !left.is_zero())?;
-            Some(Pause { registry: *registry, left })
+            let left = Word::agree(words.values())?
+                .checked_duration_since(now)
+                .filter(|left| !left.is_zero())?;
+            Some(Pause {
+                registry: *registry,
+                left,
+            })
         });
-        let working = self.working.values().filter(|work| registry.is_none_or(|registry| registry == work.registry));
+        let working = self
+            .working
+            .values()
+            .filter(|work| registry.is_none_or(|registry| registry == work.registry));
         let working = working.filter(|work| work.until > now);
-        let working = working.map(|work| Pause { registry: work.registry, left: work.until - now });
+        let working = working.map(|work| Pause {
+            registry: work.registry,
+            left: work.until - now,
+        });
         pauses.chain(working).max_by_key(|pause| pause.left)
     }
 }
@@ -121,11 +147,16 @@ mod tests {
     }
 
     fn pause(seconds: u32) -> Pause {
-        Pause { registry: RegistryTag(1), left: SECOND * seconds }
+        Pause {
+            registry: RegistryTag(1),
+            left: SECOND * seconds,
+        }
     }
 
     fn left(pauses: &Pauses, now: Instant) -> Duration {
-        pauses.left(Some(RegistryTag(1)), now).map_or(Duration::ZERO, |pause| pause.left)
+        pauses
+            .left(Some(RegistryTag(1)), now)
+            .map_or(Duration::ZERO, |pause| pause.left)
     }
 
     #[test]
@@ -133,8 +164,16 @@ mod tests {
         let (mut pauses, now) = (Pauses::default(), Instant::now());
         pauses.told(node(1), pause(3), now);
         assert_eq!(left(&pauses, now), SECOND * 3);
-        assert_eq!(pauses.left(None, now), Some(pause(3)), "of whom nothing is known, it holds as well");
-        assert_eq!(pauses.left(Some(RegistryTag(2)), now), None, "another registry is not meant");
+        assert_eq!(
+            pauses.left(None, now),
+            Some(pause(3)),
+            "of whom nothing is known, it holds as well"
+        );
+        assert_eq!(
+            pauses.left(Some(RegistryTag(2)), now),
+            None,
+            "another registry is not meant"
+        );
         assert_eq!(left(&pauses, now + SECOND * 3), Duration::ZERO);
     }
 
@@ -170,11 +209,30 @@ mod tests {
         let (mut pauses, now) = (Pauses::default(), Instant::now());
         for n in 0..=u8::MAX {
             pauses.told(node(n), pause(60), now);
-            pauses.told(node(n), Pause { registry: RegistryTag(n.into()), left: SECOND }, now);
+            pauses.told(
+                node(n),
+                Pause {
+                    registry: RegistryTag(n.into()),
+                    left: SECOND,
+                },
+                now,
+            );
         }
         assert_eq!(pauses.registries.len(), REGISTRIES_MAX);
-        assert!(pauses.registries.values().all(|words| words.len() <= WORDS_MAX));
-        pauses.told(node(1), Pause { registry: RegistryTag(999), left: SECOND }, now + times::WORK_MAX);
+        assert!(
+            pauses
+                .registries
+                .values()
+                .all(|words| words.len() <= WORDS_MAX)
+        );
+        pauses.told(
+            node(1),
+            Pause {
+                registry: RegistryTag(999),
+                left: SECOND,
+            },
+            now + times::WORK_MAX,
+        );
         assert_eq!(pauses.registries.len(), 1, "old words make room");
     }
 }

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use darter_tracker::{
-    Added, Bitmap, Geometry, Lease, LeaseId, LeaseState, Mark, NodeId, PieceIndex, PieceRange, PieceSource,
-    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest, ReportPieceResponse,
-    TaskId, TrackerError,
+    Added, Bitmap, Geometry, Lease, LeaseId, LeaseState, Mark, NodeId, PieceIndex, PieceRange,
+    PieceSource, PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse,
+    ReportPieceRequest, ReportPieceResponse, TaskId, TrackerError,
 };
 use rand::Rng;
 use rand::RngExt as _;
@@ -117,16 +117,25 @@ impl Swarm {
     pub(super) fn stalled(&mut self, now: Instant) {
         self.leases = Leases::new(self.tuning);
         self.defers = Some(now + times::GONE);
-        self.members.values_mut().for_each(|member| member.registered = false);
+        self.members
+            .values_mut()
+            .for_each(|member| member.registered = false);
     }
 
     /// Whose signs of life count.
     pub(super) fn watched(&self, now: Instant) -> impl Iterator<Item = NodeId> + '_ {
         let blamed = move |node: &NodeId| {
             let member = self.members.get(node);
-            member.is_some_and(|member| member.blamed_by.values().any(|complaint| complaint.is_fresh(now)))
+            member.is_some_and(|member| {
+                member
+                    .blamed_by
+                    .values()
+                    .any(|complaint| complaint.is_fresh(now))
+            })
         };
-        self.leases.watched().chain(self.suspects.iter().copied().filter(blamed))
+        self.leases
+            .watched()
+            .chain(self.suspects.iter().copied().filter(blamed))
     }
 
     /// Notes that something has come from `node`.
@@ -200,21 +209,38 @@ impl Swarm {
     }
 
     /// Leases for what `node` is fetching already, as far as nobody else fetches or holds it.
-    fn adopt(&mut self, node: NodeId, runs: &[PieceRange], next_lease: &mut u64, now: Instant) -> Vec<Lease> {
+    fn adopt(
+        &mut self,
+        node: NodeId,
+        runs: &[PieceRange],
+        next_lease: &mut u64,
+        now: Instant,
+    ) -> Vec<Lease> {
         let total = self.holders.len() as u32;
         if Mark::Whole.is_on(runs) {
-            return self.lend_whole(node, runs, next_lease, now).into_iter().collect();
+            return self
+                .lend_whole(node, runs, next_lease, now)
+                .into_iter()
+                .collect();
         }
         let mut leases = Vec::new();
         for run in runs.iter().take(RegisterRequest::RUNS_MAX) {
             let free = |piece: &PieceIndex| {
-                piece.0 < total && self.holders[piece.0 as usize] == 0 && !self.leases.covers(*piece, &BTreeSet::new())
+                piece.0 < total
+                    && self.holders[piece.0 as usize] == 0
+                    && !self.leases.covers(*piece, &BTreeSet::new())
             };
             let count = run.iter().take_while(free).count() as u32;
             if count > 0 {
                 *next_lease += 1;
-                let pieces = PieceRange { first: run.first, count };
-                leases.push(self.leases.adopt(LeaseId(*next_lease), node, pieces, total, now));
+                let pieces = PieceRange {
+                    first: run.first,
+                    count,
+                };
+                leases.push(
+                    self.leases
+                        .adopt(LeaseId(*next_lease), node, pieces, total, now),
+                );
             }
         }
         leases
@@ -242,8 +268,9 @@ impl Swarm {
         self.find_keeper(from, request, now);
         let distrusted = self.distrusted(from, now);
         let sources = self.sources(from, request, &distrusted, now, rng);
-        let urgent_served =
-            request.urgent.is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
+        let urgent_served = request
+            .urgent
+            .is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
         if !sources.is_empty() && urgent_served {
             return Ok(PullPieceResponse::Pieces(sources));
         }
@@ -265,9 +292,15 @@ impl Swarm {
         if !sources.is_empty() {
             return Ok(PullPieceResponse::Pieces(sources));
         }
-        let retry_after = self.retry_after(now).max(paused.map_or(Duration::ZERO, |pause| pause.left));
+        let retry_after = self
+            .retry_after(now)
+            .max(paused.map_or(Duration::ZERO, |pause| pause.left));
         let neighbours = self.introduce(from, now, rng);
-        Ok(PullPieceResponse::Wait { retry_after, neighbours, paused: Added(paused) })
+        Ok(PullPieceResponse::Wait {
+            retry_after,
+            neighbours,
+            paused: Added(paused),
+        })
     }
 
     pub(super) fn report_piece(
@@ -282,18 +315,26 @@ impl Swarm {
         self.last_used = now;
         self.leases.expire(now);
         self.heard(from, now);
-        let held = request.lease.map(|lease| self.leases.renew(lease, from, now).is_some());
+        let held = request
+            .lease
+            .map(|lease| self.leases.renew(lease, from, now).is_some());
         match request.pause.0.filter(|_| held == Some(true)) {
             Some(pause) if request.release => {
                 tracing::debug!(task = %self.task, %from, ?pause, "the registry wants to be left alone");
                 self.pauses.told(from, pause, now);
             }
             // One that has given a piece to anybody has the blob, and is merely slow.
-            Some(pause) if self.fetched_at.iter().all(Option::is_none) => self.pauses.works(from, pause, now),
+            Some(pause) if self.fetched_at.iter().all(Option::is_none) => {
+                self.pauses.works(from, pause, now)
+            }
             _ => self.pauses.answers(from),
         }
         // Nobody has more to report than there is: a list that repeats itself would keep this home from all others.
-        let pieces = request.pieces.iter().flat_map(|run| run.iter()).take_while(|piece| geometry.contains(*piece));
+        let pieces = request
+            .pieces
+            .iter()
+            .flat_map(|run| run.iter())
+            .take_while(|piece| geometry.contains(*piece));
         for piece in pieces.take(geometry.pieces() as usize) {
             self.hold(from, piece, now);
         }
@@ -302,11 +343,16 @@ impl Swarm {
                 self.leases.release(lease, from);
                 LeaseState::Over
             }
-            (Some(lease), Some(true)) if self.leases.renew(lease, from, now).is_some() => LeaseState::Held,
+            (Some(lease), Some(true)) if self.leases.renew(lease, from, now).is_some() => {
+                LeaseState::Held
+            }
             (Some(_), _) => LeaseState::Over,
             (None, _) => LeaseState::None,
         };
-        Ok(ReportPieceResponse { lease, advertise: self.nominate(from) })
+        Ok(ReportPieceResponse {
+            lease,
+            advertise: self.nominate(from),
+        })
     }
 
     pub(super) fn learn_downloader(
@@ -375,9 +421,16 @@ impl Swarm {
     /// Takes over the caller's cut if none is known. Piece sizes may differ, then the home's is binding.
     fn agree(&mut self, offered: Option<Geometry>) -> Result<(), TrackerError> {
         match (self.geometry, offered) {
-            (Some(known), Some(offered)) if known.length() != offered.length() => Err(TrackerError::Refused {
-                reason: format!("{} has {} bytes, not {}", self.task, known.length(), offered.length()),
-            }),
+            (Some(known), Some(offered)) if known.length() != offered.length() => {
+                Err(TrackerError::Refused {
+                    reason: format!(
+                        "{} has {} bytes, not {}",
+                        self.task,
+                        known.length(),
+                        offered.length()
+                    ),
+                })
+            }
             (None, Some(offered)) => {
                 self.geometry = Some(offered);
                 self.holders = vec![0; offered.pieces() as usize];
@@ -390,9 +443,15 @@ impl Swarm {
 
     fn merge(&mut self, node: NodeId, have: Option<&Bitmap>, now: Instant) {
         // A bitmap of another cut says nothing about these pieces.
-        let Some(have) = have.filter(|have| have.pieces() as usize == self.holders.len()) else { return };
+        let Some(have) = have.filter(|have| have.pieces() as usize == self.holders.len()) else {
+            return;
+        };
         let mut news = have.clone();
-        if let Some(known) = self.members.get(&node).and_then(|member| member.have.as_ref()) {
+        if let Some(known) = self
+            .members
+            .get(&node)
+            .and_then(|member| member.have.as_ref())
+        {
             news.remove_all(known);
         }
         for piece in news.iter() {
@@ -401,23 +460,37 @@ impl Swarm {
     }
 
     fn hold(&mut self, node: NodeId, piece: PieceIndex, now: Instant) {
-        let Some(member) = self.members.get_mut(&node) else { return };
-        let have = member.have.get_or_insert_with(|| Bitmap::new(self.holders.len() as u32));
+        let Some(member) = self.members.get_mut(&node) else {
+            return;
+        };
+        let have = member
+            .have
+            .get_or_insert_with(|| Bitmap::new(self.holders.len() as u32));
         if have.insert(piece) {
             let lent = self.leases.covers(piece, &BTreeSet::new());
             if lent || self.holders[piece.0 as usize] == 0 {
                 self.fetched_at[piece.0 as usize] = lent.then_some(now);
             }
             self.holders[piece.0 as usize] += 1;
-            if let Some(at) = self.fetched_at(piece).filter(|_| self.holders[piece.0 as usize] == 2) {
-                self.passed_on_after = (self.passed_on_after * 7 + now.saturating_duration_since(at)) / 8;
+            if let Some(at) = self
+                .fetched_at(piece)
+                .filter(|_| self.holders[piece.0 as usize] == 2)
+            {
+                self.passed_on_after =
+                    (self.passed_on_after * 7 + now.saturating_duration_since(at)) / 8;
             }
             self.leases.landed(piece, node, now);
         }
     }
 
     fn forget_pieces(&mut self, node: NodeId) {
-        let Some(have) = self.members.get_mut(&node).and_then(|member| member.have.take()) else { return };
+        let Some(have) = self
+            .members
+            .get_mut(&node)
+            .and_then(|member| member.have.take())
+        else {
+            return;
+        };
         for piece in have.iter() {
             self.holders[piece.0 as usize] -= 1;
         }
@@ -427,7 +500,13 @@ impl Swarm {
     pub(super) fn reachable(&self, piece: PieceIndex, distrusted: &BTreeSet<NodeId>) -> usize {
         match self.holders[piece.0 as usize] as usize {
             0 => 0,
-            holders => holders - distrusted.iter().filter(|node| self.holds(**node, piece)).count(),
+            holders => {
+                holders
+                    - distrusted
+                        .iter()
+                        .filter(|node| self.holds(**node, piece))
+                        .count()
+            }
         }
     }
 
@@ -446,15 +525,30 @@ impl Swarm {
         let spreading = |piece: PieceIndex| {
             let since = self.fetched_at(piece);
             many && self.leases.fetchers() > 0
-                && since.is_some_and(|since| now.saturating_duration_since(since) < self.tuning.spreading)
+                && since.is_some_and(|since| {
+                    now.saturating_duration_since(since) < self.tuning.spreading
+                })
         };
-        let wanted = request.urgent.into_iter().map(|first| PieceRange { first, count: 1 });
-        let lacking = request.lacking.iter().copied().take(PullPieceRequest::LACKING_MAX);
+        let wanted = request
+            .urgent
+            .into_iter()
+            .map(|first| PieceRange { first, count: 1 });
+        let lacking = request
+            .lacking
+            .iter()
+            .copied()
+            .take(PullPieceRequest::LACKING_MAX);
         let mut sources: Vec<PieceSource> = Vec::new();
         let pieces = self.holders.len() as u32;
-        for piece in wanted.chain(lacking).flat_map(|run| run.iter().take_while(|piece| piece.0 < pieces)) {
+        for piece in wanted
+            .chain(lacking)
+            .flat_map(|run| run.iter().take_while(|piece| piece.0 < pieces))
+        {
             let reachable = self.reachable(piece, distrusted);
-            if reachable == 0 || self.holds(from, piece) || request.urgent != Some(piece) && spreading(piece) {
+            if reachable == 0
+                || self.holds(from, piece)
+                || request.urgent != Some(piece) && spreading(piece)
+            {
                 continue;
             }
             if let Some(last) = sources.last_mut()
@@ -468,12 +562,27 @@ impl Swarm {
                 break;
             }
             // From a random member on, so that load spreads and nobody goes through a thousand members for a piece that many hold.
-            let holds = |member: &MemberState| member.have.as_ref().is_some_and(|have| have.contains(piece));
+            let holds = |member: &MemberState| {
+                member
+                    .have
+                    .as_ref()
+                    .is_some_and(|have| have.contains(piece))
+            };
             let start = NodeId::from_bytes(rng.random());
-            let members = self.members.range(start..).chain(self.members.range(..start));
-            let mut holders = members.filter(|(node, member)| holds(member) && !distrusted.contains(*node));
+            let members = self
+                .members
+                .range(start..)
+                .chain(self.members.range(..start));
+            let mut holders =
+                members.filter(|(node, member)| holds(member) && !distrusted.contains(*node));
             if let Some((node, _)) = holders.next() {
-                sources.push(PieceSource { node: *node, pieces: PieceRange { first: piece, count: 1 } });
+                sources.push(PieceSource {
+                    node: *node,
+                    pieces: PieceRange {
+                        first: piece,
+                        count: 1,
+                    },
+                });
             }
         }
         sources
@@ -487,15 +596,23 @@ impl Swarm {
     /// After what time a piece is withheld that only its fetcher holds, though a reader waits for it. It comes sooner than others, since
     /// its fetcher names it to whomever it offers a turn.
     pub(super) fn withheld_after(&self) -> Duration {
-        self.tuning.withheld.max(self.passed_on_after * (PIECES_BEFORE / 2))
+        self.tuning
+            .withheld
+            .max(self.passed_on_after * (PIECES_BEFORE / 2))
     }
 
     pub(super) fn members_with(&self, piece: PieceIndex) -> impl Iterator<Item = NodeId> + '_ {
-        self.members.keys().copied().filter(move |node| self.holds(*node, piece))
+        self.members
+            .keys()
+            .copied()
+            .filter(move |node| self.holds(*node, piece))
     }
 
     fn holds(&self, node: NodeId, piece: PieceIndex) -> bool {
-        self.members.get(&node).and_then(|member| member.have.as_ref()).is_some_and(|have| have.contains(piece))
+        self.members
+            .get(&node)
+            .and_then(|member| member.have.as_ref())
+            .is_some_and(|have| have.contains(piece))
     }
 
     fn nominate(&mut self, node: NodeId) -> bool {

@@ -8,7 +8,8 @@ mod hostile;
 use super::*;
 use crate::home::lease::RUNS_ALONE;
 use darter_tracker::{
-    Added, Bitmap, Digest, ErrorKind, Lease, LeaseState, Mark, Pause, PieceIndex, PieceRange, PieceSize, RegistryTag,
+    Added, Bitmap, Digest, ErrorKind, Lease, LeaseState, Mark, Pause, PieceIndex, PieceRange,
+    PieceSize, RegistryTag,
 };
 
 fn node(byte: u8) -> NodeId {
@@ -33,7 +34,10 @@ impl Rig {
     fn new(cluster: usize) -> Self {
         let mut home = Home::new(node(0), 1);
         home.set_cluster_size(cluster);
-        Self { home, now: Instant::now() }
+        Self {
+            home,
+            now: Instant::now(),
+        }
     }
 
     fn register(&mut self, byte: u8) -> RegisterResponse {
@@ -46,16 +50,27 @@ impl Rig {
     }
 
     /// One that lacks, and is not offered, what lies behind `first`.
-    fn pull_from(&mut self, byte: u8, first: u32, urgent: Option<u32>, can_fetch: bool) -> PullPieceResponse {
+    fn pull_from(
+        &mut self,
+        byte: u8,
+        first: u32,
+        urgent: Option<u32>,
+        can_fetch: bool,
+    ) -> PullPieceResponse {
         let request = PullPieceRequest {
             task: task(),
             have: None,
-            lacking: vec![PieceRange { first: PieceIndex(first), count: 256 - first }],
+            lacking: vec![PieceRange {
+                first: PieceIndex(first),
+                count: 256 - first,
+            }],
             urgent: urgent.map(PieceIndex),
             can_fetch,
             registry: Added::default(),
         };
-        self.home.pull_piece(node(byte), &request, self.now).unwrap()
+        self.home
+            .pull_piece(node(byte), &request, self.now)
+            .unwrap()
     }
 
     fn lease(&mut self, byte: u8) -> Lease {
@@ -65,8 +80,17 @@ impl Rig {
         }
     }
 
-    fn report(&mut self, byte: u8, lease: Option<Lease>, first: u32, count: u32) -> ReportPieceResponse {
-        let pieces = vec![PieceRange { first: PieceIndex(first), count }];
+    fn report(
+        &mut self,
+        byte: u8,
+        lease: Option<Lease>,
+        first: u32,
+        count: u32,
+    ) -> ReportPieceResponse {
+        let pieces = vec![PieceRange {
+            first: PieceIndex(first),
+            count,
+        }];
         let request = ReportPieceRequest {
             task: task(),
             lease: lease.map(|lease| lease.id),
@@ -74,7 +98,9 @@ impl Rig {
             release: false,
             pause: Added::default(),
         };
-        self.home.report_piece(node(byte), &request, self.now).unwrap()
+        self.home
+            .report_piece(node(byte), &request, self.now)
+            .unwrap()
     }
 }
 
@@ -107,7 +133,9 @@ fn every_piece_is_leased_once_in_few_requests() {
                 can_fetch: true,
                 registry: Added::default(),
             };
-            if let PullPieceResponse::Lease(lease) = rig.home.pull_piece(node(byte), &lacking, rig.now).unwrap() {
+            if let PullPieceResponse::Lease(lease) =
+                rig.home.pull_piece(node(byte), &lacking, rig.now).unwrap()
+            {
                 requests += 1;
                 for piece in lease.pieces.iter() {
                     assert!(fetched.insert(piece), "{piece:?} was leased twice");
@@ -124,36 +152,67 @@ fn who_is_alone_has_long_runs_and_as_many_as_others_together() {
     let mut rig = Rig::new(1);
     rig.register(1);
     let first = rig.lease(1);
-    assert_eq!(first.pieces, PieceRange { first: PieceIndex(0), count: 64 });
+    assert_eq!(
+        first.pieces,
+        PieceRange {
+            first: PieceIndex(0),
+            count: 64
+        }
+    );
     rig.report(1, Some(first), 0, 1);
     for first in [64, 128, 192] {
-        assert_eq!(rig.lease(1).pieces, PieceRange { first: PieceIndex(first), count: 64 });
+        assert_eq!(
+            rig.lease(1).pieces,
+            PieceRange {
+                first: PieceIndex(first),
+                count: 64
+            }
+        );
     }
     let mut rig = Rig::new(3);
     rig.register(1);
     let mut leases = vec![rig.lease(1)];
     rig.report(1, Some(leases[0]), 0, 1);
     leases.extend((1..RUNS_ALONE).map(|_| rig.lease(1)));
-    assert!(matches!(rig.pull(1, None, true), PullPieceResponse::Wait { .. }));
+    assert!(matches!(
+        rig.pull(1, None, true),
+        PullPieceResponse::Wait { .. }
+    ));
     // Another comes: what has begun goes on, and no more until there are few enough for two.
     rig.register(2);
-    assert!(matches!(rig.pull(1, None, true), PullPieceResponse::Wait { .. }));
+    assert!(matches!(
+        rig.pull(1, None, true),
+        PullPieceResponse::Wait { .. }
+    ));
     for lease in &leases[..RUNS_ALONE - 1] {
         rig.report(1, Some(*lease), lease.pieces.first.0, lease.pieces.count);
     }
     rig.lease(1);
-    assert!(matches!(rig.pull(1, None, true), PullPieceResponse::Wait { .. }));
+    assert!(matches!(
+        rig.pull(1, None, true),
+        PullPieceResponse::Wait { .. }
+    ));
 }
 
 #[test]
 fn who_reads_many_runs_takes_all_of_them_to_another_home() {
-    let runs: Vec<PieceRange> =
-        (0..RUNS_ALONE as u32).map(|run| PieceRange { first: PieceIndex(run * 20), count: 20 }).collect();
+    let runs: Vec<PieceRange> = (0..RUNS_ALONE as u32)
+        .map(|run| PieceRange {
+            first: PieceIndex(run * 20),
+            count: 20,
+        })
+        .collect();
     let mut rig = Rig::new(3);
-    let request =
-        RegisterRequest { moved: true, runs: runs.clone(), ..RegisterRequest::new(task(), Some(geometry()), None) };
+    let request = RegisterRequest {
+        moved: true,
+        runs: runs.clone(),
+        ..RegisterRequest::new(task(), Some(geometry()), None)
+    };
     let leases = rig.home.register(node(1), request, rig.now).unwrap().leases;
-    assert_eq!(leases.iter().map(|lease| lease.pieces).collect::<Vec<_>>(), runs);
+    assert_eq!(
+        leases.iter().map(|lease| lease.pieces).collect::<Vec<_>>(),
+        runs
+    );
 }
 
 #[test]
@@ -171,7 +230,13 @@ fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
     let (mut rig, first) = begun();
     rig.report(1, Some(first), 0, 1);
     for byte in [2, 3] {
-        assert!(matches!(rig.pull_from(byte, 1, None, true), PullPieceResponse::Lease(_)), "it is there");
+        assert!(
+            matches!(
+                rig.pull_from(byte, 1, None, true),
+                PullPieceResponse::Lease(_)
+            ),
+            "it is there"
+        );
     }
 
     let (mut rig, _) = begun();
@@ -183,28 +248,44 @@ fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
     };
     let over = rig.now + Tuning::DEFAULT.first_alone;
     alone(&mut rig, over - times::PULSE);
-    assert!(matches!(rig.pull(2, None, true), PullPieceResponse::Wait { .. }));
+    assert!(matches!(
+        rig.pull(2, None, true),
+        PullPieceResponse::Wait { .. }
+    ));
     alone(&mut rig, over);
     assert!(rig.lease(2).pieces.first > PieceIndex(0), "it takes long");
 
     let (mut rig, mut lease) = begun();
     let give_back = |rig: &mut Rig, lease: Lease| {
         let (lease, pieces) = (Some(lease.id), Vec::new());
-        let request = ReportPieceRequest { task: task(), lease, pieces, release: true, pause: Added::default() };
+        let request = ReportPieceRequest {
+            task: task(),
+            lease,
+            pieces,
+            release: true,
+            pause: Added::default(),
+        };
         rig.home.report_piece(node(1), &request, rig.now).unwrap();
     };
     for _ in 0..10 {
         rig.now += Tuning::DEFAULT.first_alone / 10;
         give_back(&mut rig, lease);
         lease = rig.lease(1);
-        assert_eq!(lease.pieces.first, PieceIndex(0), "what is given back is the next one's");
+        assert_eq!(
+            lease.pieces.first,
+            PieceIndex(0),
+            "what is given back is the next one's"
+        );
     }
     rig.lease(2);
 
     // A home that takes over does not know yet what there is.
     let mut rig = Rig::new(3);
     for byte in 1..=3 {
-        let moved = RegisterRequest { moved: true, ..RegisterRequest::new(task(), Some(geometry()), None) };
+        let moved = RegisterRequest {
+            moved: true,
+            ..RegisterRequest::new(task(), Some(geometry()), None)
+        };
         rig.home.register(node(byte), moved, rig.now).unwrap();
     }
     rig.now += Duration::from_secs(1);
@@ -232,10 +313,17 @@ fn a_lease_lapses_without_progress_and_goes_to_another() {
         assert_eq!(rig.home.watched(rig.now).len(), 2);
     }
     rig.now = lapse - Duration::from_millis(1);
-    assert_eq!(rig.report(2, Some(second), second.pieces.first.0, 1).lease, LeaseState::Held);
+    assert_eq!(
+        rig.report(2, Some(second), second.pieces.first.0, 1).lease,
+        LeaseState::Held
+    );
     rig.now += Duration::from_millis(1);
     // The first three pieces arrived; the rest of the first run is free again, from piece 3 on.
-    assert_eq!(rig.report(1, Some(first), 3, 1).lease, LeaseState::Over, "it lapsed");
+    assert_eq!(
+        rig.report(1, Some(first), 3, 1).lease,
+        LeaseState::Over,
+        "it lapsed"
+    );
     let mut again = PullPieceRequest {
         task: task(),
         have: None,
@@ -267,7 +355,13 @@ fn the_lease_of_a_silent_fetcher_is_free_soon() {
     let PullPieceResponse::Lease(single) = rig.pull(2, urgent, true) else {
         panic!("a reader waits for nobody silent")
     };
-    assert_eq!(single.pieces, PieceRange { first: lease.pieces.first, count: 1 });
+    assert_eq!(
+        single.pieces,
+        PieceRange {
+            first: lease.pieces.first,
+            count: 1
+        }
+    );
     assert_eq!(rig.report(1, Some(lease), 3, 1).lease, LeaseState::Over);
 }
 
@@ -276,20 +370,41 @@ fn a_registry_that_works_is_left_to_one_member_until_it_has_given_something() {
     let mut rig = Rig::new(3);
     (1..=3).for_each(|byte| drop(rig.register(byte)));
     let works = |rig: &mut Rig, byte, lease: Lease| {
-        let pause = Added(Some(Pause { registry: RegistryTag(1), left: times::PAUSE }));
-        let request =
-            ReportPieceRequest { task: task(), lease: Some(lease.id), pieces: Vec::new(), release: false, pause };
-        rig.home.report_piece(node(byte), &request, rig.now).unwrap();
+        let pause = Added(Some(Pause {
+            registry: RegistryTag(1),
+            left: times::PAUSE,
+        }));
+        let request = ReportPieceRequest {
+            task: task(),
+            lease: Some(lease.id),
+            pieces: Vec::new(),
+            release: false,
+            pause,
+        };
+        rig.home
+            .report_piece(node(byte), &request, rig.now)
+            .unwrap();
     };
     let first = rig.lease(1);
     works(&mut rig, 1, first);
     rig.now += times::PAUSE / 2;
     rig.home.handle_alive(node(1), rig.now);
-    assert!(matches!(rig.pull(2, None, true), PullPieceResponse::Wait { paused: Added(Some(_)), .. }));
+    assert!(matches!(
+        rig.pull(2, None, true),
+        PullPieceResponse::Wait {
+            paused: Added(Some(_)),
+            ..
+        }
+    ));
     rig.report(1, Some(first), 0, 1);
-    let PullPieceResponse::Lease(second) = rig.pull_from(2, 1, None, true) else { panic!("it has the blob") };
+    let PullPieceResponse::Lease(second) = rig.pull_from(2, 1, None, true) else {
+        panic!("it has the blob")
+    };
     works(&mut rig, 2, second);
-    assert!(matches!(rig.pull_from(3, 1, None, true), PullPieceResponse::Lease(_)), "it is merely slow");
+    assert!(
+        matches!(rig.pull_from(3, 1, None, true), PullPieceResponse::Lease(_)),
+        "it is merely slow"
+    );
 }
 
 #[test]
@@ -298,24 +413,47 @@ fn holders_are_named_before_the_registry() {
     rig.register(1);
     rig.register(2);
     let lease = rig.lease(1);
-    assert!(matches!(rig.pull(2, Some(0), false), PullPieceResponse::Wait { .. }), "the lease makes progress");
+    assert!(
+        matches!(rig.pull(2, Some(0), false), PullPieceResponse::Wait { .. }),
+        "the lease makes progress"
+    );
     rig.report(1, Some(lease), 0, 2);
     match rig.pull(2, Some(0), true) {
         PullPieceResponse::Pieces(sources) => {
             assert_eq!(sources[0].node, node(1));
-            assert_eq!(sources[0].pieces, PieceRange { first: PieceIndex(0), count: 1 });
+            assert_eq!(
+                sources[0].pieces,
+                PieceRange {
+                    first: PieceIndex(0),
+                    count: 1
+                }
+            );
         }
         other => panic!("{other:?}"),
     }
     // Node 2 cannot reach node 1: it gets an urgent lease, while node 3 is still sent to node 1.
-    let complaint = ClientErrorRequest { task: task(), peer: node(1), pieces: vec![], kind: ErrorKind::Unreachable };
+    let complaint = ClientErrorRequest {
+        task: task(),
+        peer: node(1),
+        pieces: vec![],
+        kind: ErrorKind::Unreachable,
+    };
     rig.home.report_error(node(2), &complaint, rig.now).unwrap();
     match rig.pull(2, Some(0), true) {
-        PullPieceResponse::Lease(lease) => assert_eq!(lease.pieces, PieceRange { first: PieceIndex(0), count: 1 }),
+        PullPieceResponse::Lease(lease) => assert_eq!(
+            lease.pieces,
+            PieceRange {
+                first: PieceIndex(0),
+                count: 1
+            }
+        ),
         other => panic!("{other:?}"),
     }
     rig.register(3);
-    assert!(matches!(rig.pull(3, Some(0), true), PullPieceResponse::Pieces(_)));
+    assert!(matches!(
+        rig.pull(3, Some(0), true),
+        PullPieceResponse::Pieces(_)
+    ));
 }
 
 #[test]
@@ -325,9 +463,14 @@ fn who_leaves_is_named_no_more_and_frees_his_lease() {
     let lease = rig.lease(1);
     rig.report(1, Some(lease), 0, 1);
     assert_eq!(rig.register(2).neighbours, vec![node(1)]);
-    rig.home.service_down(node(1), ServiceDownRequest { task: task() });
+    rig.home
+        .service_down(node(1), ServiceDownRequest { task: task() });
     assert_eq!(rig.register(3).neighbours, vec![node(2)]);
-    assert_eq!(rig.lease(2).pieces.first, PieceIndex(0), "what only the leaver held is fetched again");
+    assert_eq!(
+        rig.lease(2).pieces.first,
+        PieceIndex(0),
+        "what only the leaver held is fetched again"
+    );
 }
 
 #[test]
@@ -336,11 +479,20 @@ fn another_length_is_refused() {
     rig.register(1);
     let other = Geometry::new(65 << 20, PieceSize::new(256 << 10).unwrap()).unwrap();
     let request = RegisterRequest::new(task(), Some(other), None);
-    assert!(matches!(rig.home.register(node(2), request, rig.now), Err(TrackerError::Refused { .. })));
+    assert!(matches!(
+        rig.home.register(node(2), request, rig.now),
+        Err(TrackerError::Refused { .. })
+    ));
     // The home's piece size is binding, whatever the caller's.
     let coarse = Geometry::new(64 << 20, PieceSize::new(4 << 20).unwrap()).unwrap();
     let request = RegisterRequest::new(task(), Some(coarse), Some(Bitmap::full(16)));
-    assert_eq!(rig.home.register(node(2), request, rig.now).unwrap().geometry, Some(geometry()));
+    assert_eq!(
+        rig.home
+            .register(node(2), request, rig.now)
+            .unwrap()
+            .geometry,
+        Some(geometry())
+    );
 }
 
 #[test]
@@ -354,9 +506,13 @@ fn neighbourhoods_are_even() {
     for byte in 1..=200 {
         rig.register(byte);
     }
-    let degrees: Vec<usize> = (1..=200).map(|byte| rig.register(byte).neighbours.len()).collect();
+    let degrees: Vec<usize> = (1..=200)
+        .map(|byte| rig.register(byte).neighbours.len())
+        .collect();
     assert!(
-        degrees.iter().all(|degree| (introductions::DEGREE..=introductions::DEGREE_MAX).contains(degree)),
+        degrees
+            .iter()
+            .all(|degree| (introductions::DEGREE..=introductions::DEGREE_MAX).contains(degree)),
         "{degrees:?}"
     );
 }
@@ -366,18 +522,28 @@ fn neighbourhoods_are_even() {
 #[test]
 fn members_that_come_together_are_few_steps_from_each_other() {
     let (mut home, now) = (Home::new(node(0), 1), Instant::now());
-    let name = |number: u16| NodeId::from_bytes([number.to_be_bytes(); 8].concat().try_into().unwrap());
+    let name =
+        |number: u16| NodeId::from_bytes([number.to_be_bytes(); 8].concat().try_into().unwrap());
     let mut knows: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
     for number in 0..1000 {
         let request = RegisterRequest::new(task(), Some(geometry()), None);
-        for other in home.register(name(number), request, now).unwrap().neighbours {
+        for other in home
+            .register(name(number), request, now)
+            .unwrap()
+            .neighbours
+        {
             knows.entry(name(number)).or_default().insert(other);
             knows.entry(other).or_default().insert(name(number));
         }
     }
     let mut reached = BTreeSet::from([name(0)]);
     for _ in 0..6 {
-        reached = reached.iter().flat_map(|node| &knows[node]).copied().chain(reached.iter().copied()).collect();
+        reached = reached
+            .iter()
+            .flat_map(|node| &knows[node])
+            .copied()
+            .chain(reached.iter().copied())
+            .collect();
     }
     assert_eq!(reached.len(), 1000, "are within six steps of the first");
 }
@@ -388,9 +554,16 @@ fn a_new_home_learns_holders_from_gossip() {
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     let request = RegisterRequest::new(task(), None, None);
     let response = rig.home.register(node(1), request, rig.now).unwrap();
-    assert_eq!(response.geometry, Some(geometry()), "nobody needs to ask the registry for the length");
+    assert_eq!(
+        response.geometry,
+        Some(geometry()),
+        "nobody needs to ask the registry for the length"
+    );
     assert_eq!(response.neighbours, vec![node(9)]);
-    assert!(matches!(rig.pull(1, None, true), PullPieceResponse::Pieces(_)), "and nothing is fetched");
+    assert!(
+        matches!(rig.pull(1, None, true), PullPieceResponse::Pieces(_)),
+        "and nothing is fetched"
+    );
 }
 
 #[test]
@@ -411,9 +584,17 @@ fn who_does_not_have_what_it_is_named_for_sends_nobody_in_circles() {
     let mut rig = Rig::new(3);
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     rig.register(1);
-    assert!(matches!(rig.pull(1, Some(0), true), PullPieceResponse::Pieces(_)));
+    assert!(matches!(
+        rig.pull(1, Some(0), true),
+        PullPieceResponse::Pieces(_)
+    ));
     let kind = ErrorKind::NotFound;
-    let complaint = ClientErrorRequest { task: task(), peer: node(9), pieces: vec![], kind };
+    let complaint = ClientErrorRequest {
+        task: task(),
+        peer: node(9),
+        pieces: vec![],
+        kind,
+    };
     rig.home.report_error(node(1), &complaint, rig.now).unwrap();
     assert_eq!(rig.lease(1).pieces.first, PieceIndex(0));
 }
@@ -424,7 +605,8 @@ fn a_length_is_forgotten_with_the_last_who_claimed_it() {
     let wrong = Geometry::new(65 << 20, PieceSize::new(256 << 10).unwrap()).unwrap();
     let request = RegisterRequest::new(task(), Some(wrong), None);
     rig.home.register(node(2), request, rig.now).unwrap();
-    rig.home.service_down(node(2), ServiceDownRequest { task: task() });
+    rig.home
+        .service_down(node(2), ServiceDownRequest { task: task() });
     assert_eq!(rig.register(1).geometry, Some(geometry()));
     assert_eq!(rig.lease(1).pieces.first, PieceIndex(0));
 }
@@ -449,12 +631,20 @@ fn a_home_of_a_thousand_answers_in_time() {
         home.register(member(n), request, now).unwrap();
     }
     let kind = ErrorKind::Unreachable;
-    let complaint = ClientErrorRequest { task: task(), peer: member(999), pieces: vec![], kind };
+    let complaint = ClientErrorRequest {
+        task: task(),
+        peer: member(999),
+        pieces: vec![],
+        kind,
+    };
     home.report_error(member(0), &complaint, now).unwrap();
     let request = PullPieceRequest {
         task: task(),
         have: Some(Bitmap::new(4096)),
-        lacking: vec![PieceRange { first: PieceIndex(0), count: 4096 }],
+        lacking: vec![PieceRange {
+            first: PieceIndex(0),
+            count: 4096,
+        }],
         urgent: None,
         can_fetch: true,
         registry: Added::default(),
@@ -463,7 +653,11 @@ fn a_home_of_a_thousand_answers_in_time() {
     for _ in 0..20 {
         home.pull_piece(member(0), &request, now).unwrap();
     }
-    assert!(begun.elapsed() < Duration::from_secs(2), "{:?} for 20 calls", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_secs(2),
+        "{:?} for 20 calls",
+        begun.elapsed()
+    );
 }
 
 fn urgent(rig: &mut Rig, piece: u32) -> Lease {
@@ -478,20 +672,44 @@ fn a_rotten_piece_does_not_make_its_holder_an_outcast() {
     let mut rig = Rig::new(3);
     rig.home.learn_holder(task(), geometry(), node(9), rig.now);
     rig.register(1);
-    let piece = PieceRange { first: PieceIndex(7), count: 1 };
-    let complaint = ClientErrorRequest { task: task(), peer: node(9), pieces: vec![piece], kind: ErrorKind::NotFound };
+    let piece = PieceRange {
+        first: PieceIndex(7),
+        count: 1,
+    };
+    let complaint = ClientErrorRequest {
+        task: task(),
+        peer: node(9),
+        pieces: vec![piece],
+        kind: ErrorKind::NotFound,
+    };
     rig.home.report_error(node(1), &complaint, rig.now).unwrap();
-    assert_eq!(urgent(&mut rig, 7).pieces, piece, "that one piece comes from the registry");
+    assert_eq!(
+        urgent(&mut rig, 7).pieces,
+        piece,
+        "that one piece comes from the registry"
+    );
     match rig.pull(1, None, true) {
-        PullPieceResponse::Pieces(sources) => assert!(sources.iter().all(|source| source.node == node(9))),
+        PullPieceResponse::Pieces(sources) => {
+            assert!(sources.iter().all(|source| source.node == node(9)))
+        }
         other => panic!("{other:?}"),
     }
 }
 
 fn complain(rig: &mut Rig, byte: u8, about: u8, kind: ErrorKind) {
-    let pieces = vec![PieceRange { first: PieceIndex(0), count: 1 }];
-    let complaint = ClientErrorRequest { task: task(), peer: node(about), pieces, kind };
-    rig.home.report_error(node(byte), &complaint, rig.now).unwrap();
+    let pieces = vec![PieceRange {
+        first: PieceIndex(0),
+        count: 1,
+    }];
+    let complaint = ClientErrorRequest {
+        task: task(),
+        peer: node(about),
+        pieces,
+        kind,
+    };
+    rig.home
+        .report_error(node(byte), &complaint, rig.now)
+        .unwrap();
 }
 
 /// Lists from the wire are short in bytes and may name everything again and again; a home works for all tasks in turn.
@@ -500,7 +718,10 @@ fn a_report_is_read_no_further_than_the_blob_has_pieces() {
     let mut rig = Rig::new(3);
     rig.register(1);
     rig.register(2);
-    let run = |first, count| PieceRange { first: PieceIndex(first), count };
+    let run = |first, count| PieceRange {
+        first: PieceIndex(first),
+        count,
+    };
     let lacking = |piece| PullPieceRequest {
         task: task(),
         have: None,
@@ -513,10 +734,23 @@ fn a_report_is_read_no_further_than_the_blob_has_pieces() {
         let piece = 200 + u32::from(is_named);
         let mut pieces = vec![run(0, 1); repeated];
         pieces.push(run(piece, 1));
-        let request = ReportPieceRequest { task: task(), lease: None, pieces, release: false, pause: Added::default() };
+        let request = ReportPieceRequest {
+            task: task(),
+            lease: None,
+            pieces,
+            release: false,
+            pause: Added::default(),
+        };
         rig.home.report_piece(node(1), &request, rig.now).unwrap();
-        let answer = rig.home.pull_piece(node(2), &lacking(piece), rig.now).unwrap();
-        assert_eq!(matches!(answer, PullPieceResponse::Pieces(_)), is_named, "{answer:?}");
+        let answer = rig
+            .home
+            .pull_piece(node(2), &lacking(piece), rig.now)
+            .unwrap();
+        assert_eq!(
+            matches!(answer, PullPieceResponse::Pieces(_)),
+            is_named,
+            "{answer:?}"
+        );
     }
 }
 
@@ -532,7 +766,13 @@ fn invented_tasks_do_not_fill_the_memory_nor_drive_out_what_is_pulled() {
         let mut digest = [0; 32];
         digest[..4].copy_from_slice(&n.to_le_bytes());
         let invented = TaskId::blob(Digest::Sha256(digest));
-        rig.home.register(node(3), RegisterRequest::new(invented, Some(most), None), rig.now).unwrap();
+        rig.home
+            .register(
+                node(3),
+                RegisterRequest::new(invented, Some(most), None),
+                rig.now,
+            )
+            .unwrap();
         assert!(rig.home.tasks.values().map(Swarm::bytes).sum::<usize>() <= BYTES_MAX);
         rig.now += Duration::from_millis(10);
         if n % 10 == 0 {
@@ -540,7 +780,11 @@ fn invented_tasks_do_not_fill_the_memory_nor_drive_out_what_is_pulled() {
         }
     }
     assert!(rig.home.knows(&task()), "it is being pulled");
-    assert!((200..250).contains(&rig.home.tasks()), "{}", rig.home.tasks());
+    assert!(
+        (200..250).contains(&rig.home.tasks()),
+        "{}",
+        rig.home.tasks()
+    );
 }
 
 #[test]
@@ -549,10 +793,20 @@ fn who_wants_parts_is_lent_nothing_else() {
     rig.register(1);
     rig.register(2);
     let mut pull = |byte: u8, first: u32, count: u32| {
-        let mut lacking = vec![PieceRange { first: PieceIndex(first), count }];
+        let mut lacking = vec![PieceRange {
+            first: PieceIndex(first),
+            count,
+        }];
         Mark::Only.put(&mut lacking);
         let (urgent, registry) = (Some(PieceIndex(first)), Added::default());
-        let request = PullPieceRequest { task: task(), have: None, lacking, urgent, can_fetch: true, registry };
+        let request = PullPieceRequest {
+            task: task(),
+            have: None,
+            lacking,
+            urgent,
+            can_fetch: true,
+            registry,
+        };
         match rig.home.pull_piece(node(byte), &request, rig.now).unwrap() {
             PullPieceResponse::Lease(lease) => Some((lease.pieces.first.0, lease.pieces.count)),
             _ => None,

@@ -46,12 +46,17 @@ pub(super) const TOLD_MAX: usize = 3;
 
 /// How many buckets a cluster of this size is put into.
 fn buckets(members: usize) -> usize {
-    (members / MEMBERS_PER_BUCKET).next_power_of_two().clamp(BUCKETS_MIN, BUCKETS_MAX)
+    (members / MEMBERS_PER_BUCKET)
+        .next_power_of_two()
+        .clamp(BUCKETS_MIN, BUCKETS_MAX)
 }
 
 /// The digest of those of `known` who live.
 pub(super) fn digest(known: &[foca::Member<Identity>], answer: bool) -> Comparison {
-    Comparison::Digest { sums: sums(known, buckets(living(known).count())), answer }
+    Comparison::Digest {
+        sums: sums(known, buckets(living(known).count())),
+        answer,
+    }
 }
 
 fn sums(known: &[foca::Member<Identity>], buckets: usize) -> Vec<u32> {
@@ -63,7 +68,10 @@ fn sums(known: &[foca::Member<Identity>], buckets: usize) -> Vec<u32> {
 }
 
 fn living(known: &[foca::Member<Identity>]) -> impl Iterator<Item = &Identity> {
-    known.iter().filter(|member| member.state() != State::Down).map(foca::Member::id)
+    known
+        .iter()
+        .filter(|member| member.state() != State::Down)
+        .map(foca::Member::id)
 }
 
 /// Where an identity belongs. Ids are hashes already.
@@ -76,8 +84,8 @@ fn bucket(identity: &Identity, buckets: usize) -> usize {
 fn fingerprint(identity: &Identity) -> u32 {
     let id = identity.node.as_bytes();
     let half = |at: usize| u64::from_le_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|byte| id[at + byte]));
-    let mut mixed =
-        (half(0) ^ half(8).rotate_left(29)).wrapping_add(identity.epoch.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mut mixed = (half(0) ^ half(8).rotate_left(29))
+        .wrapping_add(identity.epoch.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     (mixed ^ (mixed >> 31)) as u32
@@ -95,7 +103,9 @@ pub(super) fn differing(
         return None;
     }
     let ours = sums(known, theirs.len());
-    let mut differ: Vec<usize> = (0..theirs.len()).filter(|bucket| ours[*bucket] != theirs[*bucket]).collect();
+    let mut differ: Vec<usize> = (0..theirs.len())
+        .filter(|bucket| ours[*bucket] != theirs[*bucket])
+        .collect();
     if differ.is_empty() {
         return Some(Vec::new());
     }
@@ -103,13 +113,23 @@ pub(super) fn differing(
     differ.rotate_left(first);
     let mut by_bucket: BTreeMap<usize, Vec<&foca::Member<Identity>>> = BTreeMap::new();
     for member in known {
-        by_bucket.entry(bucket(member.id(), theirs.len())).or_default().push(member);
+        by_bucket
+            .entry(bucket(member.id(), theirs.len()))
+            .or_default()
+            .push(member);
     }
     let mut told = vec![Vec::new()];
-    for member in differ.iter().filter_map(|bucket| by_bucket.get(bucket)).flatten() {
+    for member in differ
+        .iter()
+        .filter_map(|bucket| by_bucket.get(bucket))
+        .flatten()
+    {
         let mut one = Vec::new();
         PostcardCodec.encode_member(member, &mut one).ok()?;
-        if told.last().is_some_and(|last: &Vec<u8>| last.len() + one.len() > bytes) {
+        if told
+            .last()
+            .is_some_and(|last: &Vec<u8>| last.len() + one.len() > bytes)
+        {
             if told.len() >= TOLD_MAX {
                 break;
             }
@@ -117,7 +137,12 @@ pub(super) fn differing(
         }
         told.last_mut()?.extend(one);
     }
-    Some(told.into_iter().filter(|told| !told.is_empty()).map(Comparison::Told).collect())
+    Some(
+        told.into_iter()
+            .filter(|told| !told.is_empty())
+            .map(Comparison::Told)
+            .collect(),
+    )
 }
 
 /// What is known of one member, for whoever has to know that alone.
@@ -154,7 +179,14 @@ mod tests {
         let [b, c, d] = rng.random();
         let gossip = SocketAddr::from(([10, b, c, d], 8002));
         let id = NodeId::from_bytes(rng.random());
-        Identity::of(&Member { id, gossip, peer: gossip, epoch: rng.random(), role: Role::Node, zone: 0 })
+        Identity::of(&Member {
+            id,
+            gossip,
+            peer: gossip,
+            epoch: rng.random(),
+            role: Role::Node,
+            zone: 0,
+        })
     }
 
     /// One who knows some; dead is dead.
@@ -182,19 +214,32 @@ mod tests {
     /// `a` compares with `b`; returns the messages.
     fn compare(a: &mut View, b: &mut View, rng: &mut StdRng) -> usize {
         let mut said = 1;
-        let Comparison::Digest { sums, .. } = digest(&a.0, false) else { return 0 };
+        let Comparison::Digest { sums, .. } = digest(&a.0, false) else {
+            return 0;
+        };
         let differing = differing(&sums, &b.0, BYTES, rng).unwrap();
         if differing.is_empty() {
             return said;
         }
-        let Comparison::Digest { sums, .. } = digest(&b.0, true) else { return 0 };
-        for (to, told) in [(0, differing), (1, super::differing(&sums, &a.0, BYTES, rng).unwrap())] {
+        let Comparison::Digest { sums, .. } = digest(&b.0, true) else {
+            return 0;
+        };
+        for (to, told) in [
+            (0, differing),
+            (1, super::differing(&sums, &a.0, BYTES, rng).unwrap()),
+        ] {
             assert!(told.len() <= TOLD_MAX);
             for comparison in told {
                 said += 1;
                 assert!(postcard::to_allocvec(&comparison).unwrap().len() <= MESSAGE_BYTES_MAX);
-                let Comparison::Told(told) = comparison else { continue };
-                if to == 0 { a.learn(&told) } else { b.learn(&told) }
+                let Comparison::Told(told) = comparison else {
+                    continue;
+                };
+                if to == 0 {
+                    a.learn(&told)
+                } else {
+                    b.learn(&told)
+                }
             }
         }
         said + 1
@@ -211,16 +256,28 @@ mod tests {
                 let (ours, theirs) = match number % 50 {
                     0 => (Some(foca::Member::alive(one)), None),
                     1 => (None, Some(foca::Member::alive(one))),
-                    2 => (Some(foca::Member::down(one)), Some(foca::Member::alive(one))),
-                    _ => (Some(foca::Member::alive(one)), Some(foca::Member::alive(one))),
+                    2 => (
+                        Some(foca::Member::down(one)),
+                        Some(foca::Member::alive(one)),
+                    ),
+                    _ => (
+                        Some(foca::Member::alive(one)),
+                        Some(foca::Member::alive(one)),
+                    ),
                 };
                 a.0.extend(ours);
                 b.0.extend(theirs);
             }
-            let rounds = (0..).take_while(|_| compare(&mut a, &mut b, &mut rng) > 1).count();
+            let rounds = (0..)
+                .take_while(|_| compare(&mut a, &mut b, &mut rng) > 1)
+                .count();
             assert_eq!(a.living(), b.living());
             assert!(rounds <= members / 100 + 2, "{rounds} rounds for {members}");
-            assert_eq!(compare(&mut b, &mut a, &mut rng), 1, "they agree, and say no more");
+            assert_eq!(
+                compare(&mut b, &mut a, &mut rng),
+                1,
+                "they agree, and say no more"
+            );
         }
     }
 
@@ -228,21 +285,40 @@ mod tests {
     fn a_new_epoch_is_a_difference() {
         let mut rng = StdRng::seed_from_u64(5);
         let before = identity(&mut rng);
-        let after = Identity::of(&Member { epoch: before.epoch.wrapping_add(1), ..before.member() });
-        let Comparison::Digest { sums, .. } = digest(&[foca::Member::alive(before)], false) else { return };
-        assert_eq!(differing(&sums, &[foca::Member::alive(after)], BYTES, &mut rng).unwrap().len(), 1);
+        let after = Identity::of(&Member {
+            epoch: before.epoch.wrapping_add(1),
+            ..before.member()
+        });
+        let Comparison::Digest { sums, .. } = digest(&[foca::Member::alive(before)], false) else {
+            return;
+        };
+        assert_eq!(
+            differing(&sums, &[foca::Member::alive(after)], BYTES, &mut rng)
+                .unwrap()
+                .len(),
+            1
+        );
     }
 
     #[test]
     fn the_largest_digest_fits_and_nonsense_is_refused() {
-        let largest = Comparison::Digest { sums: vec![u32::MAX; BUCKETS_MAX], answer: true };
+        let largest = Comparison::Digest {
+            sums: vec![u32::MAX; BUCKETS_MAX],
+            answer: true,
+        };
         assert!(postcard::to_allocvec(&largest).unwrap().len() <= MESSAGE_BYTES_MAX);
         let mut rng = StdRng::seed_from_u64(6);
         for sums in [0, 1, 8, 15, 17, 100, 129, 256] {
-            assert_eq!(differing(&vec![1; sums], &[], BYTES, &mut rng), None, "{sums}");
+            assert_eq!(
+                differing(&vec![1; sums], &[], BYTES, &mut rng),
+                None,
+                "{sums}"
+            );
         }
         for _ in 0..1000 {
-            let noise: Vec<u8> = (0..rng.random_range(1..100)).map(|_| rng.random()).collect();
+            let noise: Vec<u8> = (0..rng.random_range(1..100))
+                .map(|_| rng.random())
+                .collect();
             let _ = read(&noise);
             let _ = postcard::from_bytes::<Comparison>(&noise);
         }

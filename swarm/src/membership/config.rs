@@ -23,11 +23,15 @@ const SUSPICION: Duration = Duration::from_secs(5);
 /// How long a dead member is remembered, and so announced to. Longer splits heal through discovery.
 const REMEMBER_DOWN: Duration = Duration::from_secs(15 * 60);
 /// Healing: the dead are asked whether they live this often, this many at a time.
-const ANNOUNCE_TO_DOWN: PeriodicParams =
-    PeriodicParams { frequency: Duration::from_secs(5), num_members: NonZeroUsize::new(3).unwrap() };
+const ANNOUNCE_TO_DOWN: PeriodicParams = PeriodicParams {
+    frequency: Duration::from_secs(5),
+    num_members: NonZeroUsize::new(3).unwrap(),
+};
 /// News travels this often, to this many.
-const GOSSIP: PeriodicParams =
-    PeriodicParams { frequency: Duration::from_millis(200), num_members: NonZeroUsize::new(3).unwrap() };
+const GOSSIP: PeriodicParams = PeriodicParams {
+    frequency: Duration::from_millis(200),
+    num_members: NonZeroUsize::new(3).unwrap(),
+};
 /// What foca may put in a packet so that the sealed datagram fits.
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(MESSAGE_BYTES_MAX).unwrap();
 

@@ -25,7 +25,11 @@ pub(super) struct Datagrams {
 impl Datagrams {
     pub(super) fn new(keys: Arc<ClusterKeys>, rng: &mut StdRng) -> Result<Self, MembershipError> {
         let sealer = Sealer::new(&keys, rng.random()).ok_or(MembershipError::Key)?;
-        Ok(Self { sealer, opener: Opener::new(keys), waiting: VecDeque::new() })
+        Ok(Self {
+            sealer,
+            opener: Opener::new(keys),
+            waiting: VecDeque::new(),
+        })
     }
 
     /// Opens one that has come.

@@ -26,7 +26,10 @@ pub(super) struct Hearsay {
 
 impl Default for Hearsay {
     fn default() -> Self {
-        Self { lost: Recent::new(LOST_MAX), doubted: BTreeMap::new() }
+        Self {
+            lost: Recent::new(LOST_MAX),
+            doubted: BTreeMap::new(),
+        }
     }
 }
 
@@ -61,7 +64,11 @@ impl Hearsay {
 
     /// One that has not come back.
     pub(super) fn pop(&mut self, now: Instant) -> Option<NodeId> {
-        let member = self.doubted.iter().find(|(_, due)| **due <= now).map(|(member, _)| *member)?;
+        let member = self
+            .doubted
+            .iter()
+            .find(|(_, due)| **due <= now)
+            .map(|(member, _)| *member)?;
         self.doubted.remove(&member);
         Some(member)
     }

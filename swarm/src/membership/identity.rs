@@ -67,8 +67,19 @@ impl Identity {
     /// Whoever listens at `gossip`: enough to announce to somebody whose name is not known.
     pub(super) fn at(gossip: SocketAddr) -> Self {
         // No key has this hash that anybody could find.
-        let (ip, node) = (gossip.ip().to_canonical(), NodeId::from_bytes([0; NodeId::BYTES]));
-        Self { ip, gossip_port: gossip.port(), peer_port: 0, epoch: 0, role: Role::Node, zone: 0, node }
+        let (ip, node) = (
+            gossip.ip().to_canonical(),
+            NodeId::from_bytes([0; NodeId::BYTES]),
+        );
+        Self {
+            ip,
+            gossip_port: gossip.port(),
+            peer_port: 0,
+            epoch: 0,
+            role: Role::Node,
+            zone: 0,
+            node,
+        }
     }
 
     /// Whether this names an address only, not a member.
@@ -102,7 +113,15 @@ impl foca::Identity for Identity {
 
     /// The higher epoch wins. The other fields only break ties, so that all members decide alike.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        let rank = |identity: &Self| (identity.epoch, identity.node, identity.peer_port, identity.zone, identity.role);
+        let rank = |identity: &Self| {
+            (
+                identity.epoch,
+                identity.node,
+                identity.peer_port,
+                identity.zone,
+                identity.role,
+            )
+        };
         rank(self) > rank(adversary)
     }
 }
@@ -111,18 +130,37 @@ impl TryFrom<Wire> for Identity {
     type Error = &'static str;
 
     /// Refuses addresses that would make members send to somebody who is no single host.
-    fn try_from((ip, gossip_port, peer_port, epoch, role, zone, node): Wire) -> Result<Self, Self::Error> {
+    fn try_from(
+        (ip, gossip_port, peer_port, epoch, role, zone, node): Wire,
+    ) -> Result<Self, Self::Error> {
         let ip = ip.to_canonical();
-        if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST || gossip_port == 0 {
+        if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST || gossip_port == 0
+        {
             return Err("a member has the address of one host");
         }
-        Ok(Self { ip, gossip_port, peer_port, epoch, role, zone, node })
+        Ok(Self {
+            ip,
+            gossip_port,
+            peer_port,
+            epoch,
+            role,
+            zone,
+            node,
+        })
     }
 }
 
 impl From<Identity> for Wire {
     fn from(of: Identity) -> Self {
-        (of.ip, of.gossip_port, of.peer_port, of.epoch, of.role, of.zone, of.node)
+        (
+            of.ip,
+            of.gossip_port,
+            of.peer_port,
+            of.epoch,
+            of.role,
+            of.zone,
+            of.node,
+        )
     }
 }
 
@@ -148,13 +186,31 @@ mod tests {
         let identity = Identity::of(&member());
         let bytes = postcard::to_stdvec(&identity).unwrap();
         assert!(bytes.len() <= 40, "{} bytes", bytes.len());
-        assert_eq!(postcard::from_bytes::<Identity>(&bytes).unwrap().member(), member());
+        assert_eq!(
+            postcard::from_bytes::<Identity>(&bytes).unwrap().member(),
+            member()
+        );
     }
 
     #[test]
     fn addresses_of_nobody_are_refused() {
-        for ip in ["0.0.0.0", "255.255.255.255", "224.0.0.1", "::", "ff02::1", "::ffff:0.0.0.0"] {
-            let wire: Wire = (ip.parse().unwrap(), 1, 1, 1, Role::Node, 0, NodeId::from_bytes([0; 16]));
+        for ip in [
+            "0.0.0.0",
+            "255.255.255.255",
+            "224.0.0.1",
+            "::",
+            "ff02::1",
+            "::ffff:0.0.0.0",
+        ] {
+            let wire: Wire = (
+                ip.parse().unwrap(),
+                1,
+                1,
+                1,
+                Role::Node,
+                0,
+                NodeId::from_bytes([0; 16]),
+            );
             let bytes = postcard::to_stdvec(&wire).unwrap();
             assert!(postcard::from_bytes::<Identity>(&bytes).is_err(), "{ip}");
         }
@@ -163,8 +219,15 @@ mod tests {
     #[test]
     fn exactly_one_of_two_wins_an_address() {
         let old = Identity::of(&member());
-        let new = Identity { epoch: old.epoch + 1, node: NodeId::from_bytes([0; 16]), ..old };
-        let twin = Identity { node: NodeId::from_bytes([8; 16]), ..old };
+        let new = Identity {
+            epoch: old.epoch + 1,
+            node: NodeId::from_bytes([0; 16]),
+            ..old
+        };
+        let twin = Identity {
+            node: NodeId::from_bytes([8; 16]),
+            ..old
+        };
         for (winner, loser) in [(new, old), (twin, old), (new, twin)] {
             assert!(winner.win_addr_conflict(&loser) && !loser.win_addr_conflict(&winner));
         }

@@ -41,7 +41,10 @@ pub(super) struct Paths {
 
 impl Paths {
     pub(super) fn new() -> Self {
-        Self { families: Families::BOTH, heard_from: BTreeMap::new() }
+        Self {
+            families: Families::BOTH,
+            heard_from: BTreeMap::new(),
+        }
     }
 
     /// The member that tells `address` has spoken from `from`.
@@ -62,14 +65,21 @@ impl Paths {
 
     /// Where to send what is for the member that tells `address`.
     pub(super) fn to(&self, address: SocketAddr) -> SocketAddr {
-        let around = self.heard_from.get(&address).filter(|_| !self.families.include(address.ip()));
+        let around = self
+            .heard_from
+            .get(&address)
+            .filter(|_| !self.families.include(address.ip()));
         around.copied().unwrap_or(address)
     }
 
     /// A member as this host reaches it.
     pub(super) fn reached(&self, member: &Member) -> Member {
         let gossip = self.to(member.gossip);
-        Member { gossip, peer: SocketAddr::new(gossip.ip(), member.peer.port()), ..*member }
+        Member {
+            gossip,
+            peer: SocketAddr::new(gossip.ip(), member.peer.port()),
+            ..*member
+        }
     }
 }
 
@@ -77,10 +87,16 @@ impl Paths {
 ///
 /// # Errors
 /// If it is no message.
-pub(super) fn only(message: &[u8], kept: impl Fn(&Identity) -> bool) -> Result<Vec<u8>, DropReason> {
+pub(super) fn only(
+    message: &[u8],
+    kept: impl Fn(&Identity) -> bool,
+) -> Result<Vec<u8>, DropReason> {
     let mut rest = message;
-    let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).map_err(|_| DropReason::Malformed)?;
-    let (head, Some((count, mut rest))) = (message.len() - rest.len(), rest.split_first_chunk()) else {
+    let header: Header<Identity> = PostcardCodec
+        .decode_header(&mut rest)
+        .map_err(|_| DropReason::Malformed)?;
+    let (head, Some((count, mut rest))) = (message.len() - rest.len(), rest.split_first_chunk())
+    else {
         return Ok(message.to_vec());
     };
     if header.message == Message::Broadcast {
@@ -89,7 +105,9 @@ pub(super) fn only(message: &[u8], kept: impl Fn(&Identity) -> bool) -> Result<V
     let (mut members, mut told) = (0_u16, Vec::new());
     for _ in 0..u16::from_be_bytes(*count) {
         let before = rest;
-        let member = PostcardCodec.decode_member(&mut rest).map_err(|_| DropReason::Malformed)?;
+        let member = PostcardCodec
+            .decode_member(&mut rest)
+            .map_err(|_| DropReason::Malformed)?;
         if kept(member.id()) {
             members += 1;
             told.extend_from_slice(&before[..before.len() - rest.len()]);

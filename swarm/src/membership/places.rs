@@ -22,8 +22,16 @@ impl Membership {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
             let told = self.foca.updates_backlog() < MEMBERS_MAX;
             let dead = |member: &&foca::Member<Identity>| told && member.state() == State::Down;
-            let Some(dead) = self.foca.iter_membership_state().find(dead).map(|member| *member.id()) else {
-                if self.warned.is_none_or(|at| now.saturating_duration_since(at) >= WARNING_INTERVAL) {
+            let Some(dead) = self
+                .foca
+                .iter_membership_state()
+                .find(dead)
+                .map(|member| *member.id())
+            else {
+                if self
+                    .warned
+                    .is_none_or(|at| now.saturating_duration_since(at) >= WARNING_INTERVAL)
+                {
                     self.warned = Some(now);
                     tracing::warn!(
                         known = MEMBERS_MAX,
@@ -32,7 +40,9 @@ impl Membership {
                 }
                 return true;
             };
-            let result = self.foca.handle_timer(Timer::RemoveDown(dead), &mut self.runtime);
+            let result = self
+                .foca
+                .handle_timer(Timer::RemoveDown(dead), &mut self.runtime);
             self.settle(now, result);
         }
         false
@@ -41,7 +51,10 @@ impl Membership {
     pub(super) fn knows(&self, member: &Identity) -> bool {
         let address = foca::Identity::addr(member);
         address == self.me.gossip
-            || self.foca.iter_membership_state().any(|known| foca::Identity::addr(known.id()) == address)
+            || self
+                .foca
+                .iter_membership_state()
+                .any(|known| foca::Identity::addr(known.id()) == address)
     }
 
     /// A message of SWIM without what it says of newcomers.
@@ -50,7 +63,9 @@ impl Membership {
     /// If it is a newcomer's, or no message.
     pub(super) fn without_newcomers(&self, message: &[u8]) -> Result<Vec<u8>, DropReason> {
         let mut rest = message;
-        let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).map_err(|_| DropReason::Malformed)?;
+        let header: Header<Identity> = PostcardCodec
+            .decode_header(&mut rest)
+            .map_err(|_| DropReason::Malformed)?;
         if !self.knows(&header.src) {
             return Err(DropReason::Full);
         }

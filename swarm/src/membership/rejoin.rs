@@ -45,11 +45,20 @@ impl Rejoin {
 
     /// Changes now: an epoch above `current` and above what was `heard` of this address.
     pub(super) fn next_epoch(&mut self, now: Instant, current: u64, heard: Option<u64>) -> u64 {
-        let goes_on = self.last.is_some_and(|last| now.saturating_duration_since(last) < ROW_ENDS_AFTER);
-        self.in_a_row = if goes_on { self.in_a_row.saturating_add(1) } else { 1 };
+        let goes_on = self
+            .last
+            .is_some_and(|last| now.saturating_duration_since(last) < ROW_ENDS_AFTER);
+        self.in_a_row = if goes_on {
+            self.in_a_row.saturating_add(1)
+        } else {
+            1
+        };
         self.last = Some(now);
         self.due = None;
-        let bits = self.in_a_row.saturating_sub(BEFORE_DOUBLING).min(STEP_BITS_MAX);
+        let bits = self
+            .in_a_row
+            .saturating_sub(BEFORE_DOUBLING)
+            .min(STEP_BITS_MAX);
         current.max(heard.unwrap_or(0)).saturating_add(1 << bits)
     }
 }
@@ -73,6 +82,10 @@ mod tests {
         let took = now - begin;
         assert!(took > 5 * INTERVAL && took < 20 * INTERVAL, "{took:?}");
         now += ROW_ENDS_AFTER;
-        assert_eq!(rejoin.next_epoch(now, 5, Some(9)), 10, "a new row, above what was heard");
+        assert_eq!(
+            rejoin.next_epoch(now, 5, Some(9)),
+            10,
+            "a new row, above what was heard"
+        );
     }
 }

@@ -43,13 +43,17 @@ enum Register {
 impl Subject {
     fn of(event: &Event) -> Self {
         let (register, task) = match event.body {
-            EventBody::Start { task } | EventBody::Progress { task, .. } | EventBody::Remove { task } => {
-                (Register::Holding, Some(task))
-            }
+            EventBody::Start { task }
+            | EventBody::Progress { task, .. }
+            | EventBody::Remove { task } => (Register::Holding, Some(task)),
             EventBody::Length { task, .. } => (Register::Length, Some(task)),
             EventBody::Recover { task } => (Register::Recover, task),
         };
-        Self { author: event.author, register, task }
+        Self {
+            author: event.author,
+            register,
+            task,
+        }
     }
 }
 
@@ -120,7 +124,13 @@ impl Relay {
     pub(super) fn new(keys: Arc<ClusterKeys>, me: NodeId) -> (Self, Accepted) {
         let (accepted, events) = mpsc::sync_channel(ACCEPTED_MAX);
         let congested = Arc::new(AtomicBool::new(false));
-        let relay = Self { keys, me, seen: Recent::new(SEEN_MAX), accepted, congested: congested.clone() };
+        let relay = Self {
+            keys,
+            me,
+            seen: Recent::new(SEEN_MAX),
+            accepted,
+            congested: congested.clone(),
+        };
         (relay, Accepted { events, congested })
     }
 
@@ -131,7 +141,11 @@ impl Relay {
         if !own && signed.event.author == self.me {
             return None;
         }
-        if self.seen.get_mut(&subject).is_some_and(|seen| *seen >= version) {
+        if self
+            .seen
+            .get_mut(&subject)
+            .is_some_and(|seen| *seen >= version)
+        {
             return None;
         }
         if !own && signed.verify(&self.keys).is_err() {
@@ -151,7 +165,11 @@ impl foca::BroadcastHandler<Identity> for Relay {
     type Key = Slot;
     type Error = Infallible;
 
-    fn receive_item(&mut self, data: &[u8], sender: Option<&Identity>) -> Result<Option<Slot>, Infallible> {
+    fn receive_item(
+        &mut self,
+        data: &[u8],
+        sender: Option<&Identity>,
+    ) -> Result<Option<Slot>, Infallible> {
         Ok(self.receive(data, sender.is_none()))
     }
 }
@@ -172,7 +190,12 @@ mod tests {
     }
 
     fn event(node: &NodeKey, sequence: u64, body: EventBody) -> Event {
-        Event { author: node.id(), epoch: node.signer().epoch, sequence, body }
+        Event {
+            author: node.id(),
+            epoch: node.signer().epoch,
+            sequence,
+            body,
+        }
     }
 
     #[test]
@@ -180,7 +203,10 @@ mod tests {
         let keys = ClusterKeys::new("lab", &[[1; 32]]).unwrap();
         let node = NodeKey::new(&keys, &[2; 32], u64::MAX).unwrap();
         let geometry = Geometry::new(1 << 38, PieceSize::new(1 << 24).unwrap()).unwrap();
-        let body = EventBody::Length { task: TaskId::blob(Digest::Sha512([255; 64])), geometry };
+        let body = EventBody::Length {
+            task: TaskId::blob(Digest::Sha512([255; 64])),
+            geometry,
+        };
         let bytes = encode(&node.sign_event(event(&node, u64::MAX, body))).unwrap();
         assert!(bytes.len() < EVENT_BYTES_MAX, "{}", bytes.len());
         assert!(decode(&bytes).is_some());
@@ -192,7 +218,9 @@ mod tests {
         let node = NodeKey::new(&keys, &[2; 32], 5).unwrap();
         let task = TaskId::blob(Digest::Sha256([7; 32]));
         let start = encode(&node.sign_event(event(&node, 1, EventBody::Start { task }))).unwrap();
-        let progress = encode(&node.sign_event(event(&node, 2, EventBody::Progress { task, quarters: 4 }))).unwrap();
+        let progress =
+            encode(&node.sign_event(event(&node, 2, EventBody::Progress { task, quarters: 4 })))
+                .unwrap();
         let (mut relay, accepted) = relay(&keys);
 
         assert!(relay.receive(&progress, false).is_some());
@@ -202,7 +230,8 @@ mod tests {
 
         let outsiders = ClusterKeys::new("lab", &[[9; 32]]).unwrap();
         let outsider = NodeKey::new(&outsiders, &[3; 32], 5).unwrap();
-        let foreign = encode(&outsider.sign_event(event(&outsider, 1, EventBody::Start { task }))).unwrap();
+        let foreign =
+            encode(&outsider.sign_event(event(&outsider, 1, EventBody::Start { task }))).unwrap();
         assert!(relay.receive(&foreign, false).is_none(), "not a member's");
         let mut version = start.clone();
         version[0] = 2;
@@ -221,7 +250,8 @@ mod tests {
         let node = NodeKey::new(&keys, &[2; 32], 5).unwrap();
         let (mut relay, accepted) = relay(&keys);
         accepted.set_congested(true);
-        let bytes = encode(&node.sign_event(event(&node, 1, EventBody::Recover { task: None }))).unwrap();
+        let bytes =
+            encode(&node.sign_event(event(&node, 1, EventBody::Recover { task: None }))).unwrap();
         assert!(relay.receive(&bytes, false).is_none());
         assert_eq!(count(&accepted), 1);
     }

@@ -21,7 +21,10 @@ impl ReplayWindow {
     /// A window whose highest counter is `head`, the only one that counts as seen.
     #[must_use]
     pub fn starting_at(head: u64) -> Self {
-        let mut window = Self { head, seen: [0; WORDS] };
+        let mut window = Self {
+            head,
+            seen: [0; WORDS],
+        };
         window.set(head);
         window
     }

@@ -136,13 +136,26 @@ impl Header {
             (VERSION, 3) => Kind::Answer,
             _ => return None,
         };
-        let source = Source { key_id: KeyId(header[2..6].try_into().ok()?), salt: header[6..22].try_into().ok()? };
-        Some((Self { kind, source, counter: u64::from_be_bytes(header[22..].try_into().ok()?) }, sealed))
+        let source = Source {
+            key_id: KeyId(header[2..6].try_into().ok()?),
+            salt: header[6..22].try_into().ok()?,
+        };
+        Some((
+            Self {
+                kind,
+                source,
+                counter: u64::from_be_bytes(header[22..].try_into().ok()?),
+            },
+            sealed,
+        ))
     }
 
     fn open(&self, key: &LessSafeKey, sealed: &[u8]) -> Option<Vec<u8>> {
         let mut buffer = sealed.to_vec();
-        let length = key.open_in_place(nonce(self.counter), Aad::from(self.encode()), &mut buffer).ok()?.len();
+        let length = key
+            .open_in_place(nonce(self.counter), Aad::from(self.encode()), &mut buffer)
+            .ok()?
+            .len();
         buffer.truncate(length);
         Some(buffer)
     }
@@ -170,7 +183,11 @@ impl Sealer {
     pub fn new(keys: &ClusterKeys, salt: [u8; SALT_BYTES]) -> Option<Self> {
         let key_id = keys.sending();
         let key = keys.datagram_key(key_id, &salt)?;
-        Some(Self { source: Source { key_id, salt }, key, counter: 0 })
+        Some(Self {
+            source: Source { key_id, salt },
+            key,
+            counter: 0,
+        })
     }
 
     /// Seals a plaintext of at most [`PLAINTEXT_BYTES_MAX`] bytes.
@@ -186,12 +203,20 @@ impl Sealer {
             return Err(SealError::TooLong(plaintext.len()));
         }
         let counter = self.counter.checked_add(1).ok_or(SealError::Exhausted)?;
-        let header = Header { kind, source: self.source, counter }.encode();
+        let header = Header {
+            kind,
+            source: self.source,
+            counter,
+        }
+        .encode();
         let mut datagram = Vec::with_capacity(plaintext.len() + OVERHEAD_BYTES);
         datagram.extend_from_slice(&header);
         datagram.extend_from_slice(plaintext);
-        let sealed =
-            self.key.seal_in_place_separate_tag(nonce(counter), Aad::from(header), &mut datagram[HEADER_BYTES..]);
+        let sealed = self.key.seal_in_place_separate_tag(
+            nonce(counter),
+            Aad::from(header),
+            &mut datagram[HEADER_BYTES..],
+        );
         datagram.extend_from_slice(sealed.map_err(|_| SealError::Exhausted)?.as_ref());
         self.counter = counter;
         Ok(datagram)
@@ -224,11 +249,21 @@ impl Opener {
     /// An opener that knows no salt yet.
     #[must_use]
     pub fn new(keys: Arc<ClusterKeys>) -> Self {
-        Self { keys, known: Recent::new(KNOWN_SALTS_MAX), pending: Recent::new(PENDING_SALTS_MAX) }
+        Self {
+            keys,
+            known: Recent::new(KNOWN_SALTS_MAX),
+            pending: Recent::new(PENDING_SALTS_MAX),
+        }
     }
 
     /// Takes a datagram in. `sealer` makes challenges and answers, `rng` their nonces.
-    pub fn handle(&mut self, now: Instant, datagram: &[u8], sealer: &mut Sealer, rng: &mut impl RngExt) -> Outcome {
+    pub fn handle(
+        &mut self,
+        now: Instant,
+        datagram: &[u8],
+        sealer: &mut Sealer,
+        rng: &mut impl RngExt,
+    ) -> Outcome {
         let Some((header, sealed)) = Header::parse(datagram) else {
             return Outcome::Drop(DropReason::Malformed);
         };
@@ -262,9 +297,16 @@ impl Opener {
         rng: &mut impl RngExt,
     ) -> Outcome {
         let opened = match self.pending.peek(&header.source) {
-            Some(pending) => header.open(&pending.key, sealed).map(|plaintext| (plaintext, None)),
-            None => match self.keys.datagram_key(header.source.key_id, &header.source.salt) {
-                Some(key) => header.open(&key, sealed).map(|plaintext| (plaintext, Some(key))),
+            Some(pending) => header
+                .open(&pending.key, sealed)
+                .map(|plaintext| (plaintext, None)),
+            None => match self
+                .keys
+                .datagram_key(header.source.key_id, &header.source.salt)
+            {
+                Some(key) => header
+                    .open(&key, sealed)
+                    .map(|plaintext| (plaintext, Some(key))),
                 None => return Outcome::Drop(DropReason::OtherCluster(header.source.key_id)),
             },
         };
@@ -292,19 +334,34 @@ impl Opener {
         let expired = |pending: &Pending| now.duration_since(pending.since) >= PENDING_FOR;
         let key = match new_key {
             Some(key) => Some(key),
-            None if self.pending.peek(&source).is_some_and(expired) => self.pending.remove(&source).map(|old| old.key),
+            None if self.pending.peek(&source).is_some_and(expired) => {
+                self.pending.remove(&source).map(|old| old.key)
+            }
             None => None,
         };
         if let Some(key) = key {
             let held = vec![(header.counter, plaintext)];
             let nonce = rng.random();
-            self.pending.insert(source, Pending { key, nonce, since: now, asked: now, held });
+            self.pending.insert(
+                source,
+                Pending {
+                    key,
+                    nonce,
+                    since: now,
+                    asked: now,
+                    held,
+                },
+            );
             return challenge(&source, &nonce, sealer);
         }
         let Some(pending) = self.pending.get_mut(&source) else {
             return Outcome::Drop(DropReason::Full);
         };
-        if pending.held.iter().any(|(counter, _)| *counter == header.counter) {
+        if pending
+            .held
+            .iter()
+            .any(|(counter, _)| *counter == header.counter)
+        {
             return Outcome::Drop(DropReason::Replayed);
         }
         let full = pending.held.len() >= HELD_PER_SALT_MAX;
@@ -316,7 +373,11 @@ impl Opener {
             let nonce = pending.nonce;
             return challenge(&source, &nonce, sealer);
         }
-        if full { Outcome::Drop(DropReason::Full) } else { Outcome::Held }
+        if full {
+            Outcome::Drop(DropReason::Full)
+        } else {
+            Outcome::Held
+        }
     }
 
     /// Admits a salt that sealed our nonce. The window starts at the answer, which is newer than any recording.

@@ -47,7 +47,14 @@ pub(super) struct Seek {
 
 impl Seek {
     pub(super) fn new(me: SocketAddr) -> Self {
-        Self { me, seeds: BTreeSet::new(), due: None, wait: ALONE_FIRST, warm_until: None, compare_at: None }
+        Self {
+            me,
+            seeds: BTreeSet::new(),
+            due: None,
+            wait: ALONE_FIRST,
+            warm_until: None,
+            compare_at: None,
+        }
     }
 
     /// This node has another address than before.
@@ -61,14 +68,29 @@ impl Seek {
     }
 
     /// Takes the list over, without this node's own address.
-    pub(super) fn set_seeds(&mut self, seeds: BTreeSet<SocketAddr>, joined: bool, now: Instant, rng: &mut impl RngExt) {
-        let canonical = seeds.into_iter().map(|seed| SocketAddr::new(seed.ip().to_canonical(), seed.port()));
-        let seeds: BTreeSet<_> = canonical.filter(|seed| *seed != self.me).take(SEEDS_MAX).collect();
+    pub(super) fn set_seeds(
+        &mut self,
+        seeds: BTreeSet<SocketAddr>,
+        joined: bool,
+        now: Instant,
+        rng: &mut impl RngExt,
+    ) {
+        let canonical = seeds
+            .into_iter()
+            .map(|seed| SocketAddr::new(seed.ip().to_canonical(), seed.port()));
+        let seeds: BTreeSet<_> = canonical
+            .filter(|seed| *seed != self.me)
+            .take(SEEDS_MAX)
+            .collect();
         let changed = seeds != self.seeds;
         self.seeds = seeds;
         if self.due.is_none() || (changed && !joined) {
             self.wait = ALONE_FIRST;
-            self.due = Some(if joined { now + spread(JOINED, rng) } else { now });
+            self.due = Some(if joined {
+                now + spread(JOINED, rng)
+            } else {
+                now
+            });
         }
     }
 
@@ -115,13 +137,26 @@ impl Seek {
     ) -> Option<SocketAddr> {
         self.compare_at.filter(|at| *at <= now)?;
         let warm = self.warm_until.is_some_and(|until| now < until);
-        self.compare_at = Some(now + spread(if warm { WARM_INTERVAL } else { COMPARE_INTERVAL }, rng));
+        self.compare_at = Some(
+            now + spread(
+                if warm {
+                    WARM_INTERVAL
+                } else {
+                    COMPARE_INTERVAL
+                },
+                rng,
+            ),
+        );
         pick(live.iter().copied(), 1, rng).pop()
     }
 }
 
 /// Up to `count` of `from`, at random.
-pub(super) fn pick(from: impl IntoIterator<Item = SocketAddr>, count: usize, rng: &mut impl RngExt) -> Vec<SocketAddr> {
+pub(super) fn pick(
+    from: impl IntoIterator<Item = SocketAddr>,
+    count: usize,
+    rng: &mut impl RngExt,
+) -> Vec<SocketAddr> {
     from.into_iter().sample(rng, count)
 }
 

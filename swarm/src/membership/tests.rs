@@ -71,7 +71,10 @@ fn a_restarted_member_replaces_its_old_self() {
         let took = network.run_until(secs(within), Network::is_complete);
         assert!(took.is_some(), "epoch {epoch}: {:?}", network.views());
         let news = network.news(0);
-        assert!(news.contains(&MembershipEvent::Down(old)), "its old promises are void");
+        assert!(
+            news.contains(&MembershipEvent::Down(old)),
+            "its old promises are void"
+        );
     }
 }
 
@@ -84,19 +87,46 @@ fn a_member_that_finds_its_address_before_it_asks_is_never_known_by_another() {
     network.go_to_own_address(5);
     let took = network.run_until(secs(3), Network::is_complete);
     assert!(took.is_some(), "{:?}", network.views());
-    let ups = network.news(0).into_iter().filter(|news| matches!(news, MembershipEvent::Up(_))).count();
-    assert_eq!((ups, network.news(0).len()), (1, 1), "{:?}", network.news(0));
+    let ups = network
+        .news(0)
+        .into_iter()
+        .filter(|news| matches!(news, MembershipEvent::Up(_)))
+        .count();
+    assert_eq!(
+        (ups, network.news(0).len()),
+        (1, 1),
+        "{:?}",
+        network.news(0)
+    );
 }
 
 #[test]
 fn nobody_judges_whom_it_cannot_speak_to() {
     // Two hosts with both families, three with IPv4 alone, and one with IPv6 alone.
     let mut network = started(2, 30);
-    (2..5).for_each(|number| network.start_with_families(number, Families { v4: true, v6: false }));
+    (2..5).for_each(|number| {
+        network.start_with_families(
+            number,
+            Families {
+                v4: true,
+                v6: false,
+            },
+        )
+    });
     network.run_until(secs(10), Network::is_complete).unwrap();
-    network.start_with_families(5, Families { v4: false, v6: true });
+    network.start_with_families(
+        5,
+        Families {
+            v4: false,
+            v6: true,
+        },
+    );
     let met = |network: &Network| network.views() == [5, 5, 4, 4, 4, 2];
-    assert!(network.run_until(secs(10), met).is_some(), "{:?}", network.views());
+    assert!(
+        network.run_until(secs(10), met).is_some(),
+        "{:?}",
+        network.views()
+    );
     network.clear_news();
     network.run_for(secs(300));
     assert!(met(&network), "{:?}", network.views());
@@ -105,7 +135,12 @@ fn nobody_judges_whom_it_cannot_speak_to() {
     }
     // The address that the others tell leads nowhere from there.
     let reached = network.member(5).roster().members;
-    assert!(reached.values().all(|member| member.gossip.is_ipv6() && member.peer.is_ipv6()), "{reached:?}");
+    assert!(
+        reached
+            .values()
+            .all(|member| member.gossip.is_ipv6() && member.peer.is_ipv6()),
+        "{reached:?}"
+    );
 }
 
 #[test]
@@ -121,7 +156,12 @@ fn a_zone_that_is_known_late_is_told_and_nobody_is_taken_for_dead() {
     network.run_for(secs(30));
     for number in 0..20 {
         let news = network.news(number);
-        assert!(!news.iter().any(|news| matches!(news, MembershipEvent::Down(_))), "{number}: {news:?}");
+        assert!(
+            !news
+                .iter()
+                .any(|news| matches!(news, MembershipEvent::Down(_))),
+            "{number}: {news:?}"
+        );
     }
 }
 
@@ -141,7 +181,11 @@ fn a_member_whose_clock_was_a_year_ahead_is_told_so() {
         let took = network.run_until(secs(5), Network::is_complete);
         assert!(took.is_some(), "{:?}", network.views());
         network.run_for(secs(30));
-        let rejoined = network.news(20).iter().filter(|n| matches!(n, MembershipEvent::Rejoined { .. })).count();
+        let rejoined = network
+            .news(20)
+            .iter()
+            .filter(|n| matches!(n, MembershipEvent::Rejoined { .. }))
+            .count();
         assert!((1..=2).contains(&rejoined), "thrown out {rejoined} times");
         assert_eq!(network.member(20).me().epoch, 1_000_000 + YEAR_MS + 1);
     }
@@ -156,8 +200,12 @@ fn a_tenth_lost_kills_nobody() {
     network.run_for(secs(120));
     for number in 0..20 {
         let news = network.news(number);
-        let lost =
-            news.iter().filter(|news| matches!(news, MembershipEvent::Down(_) | MembershipEvent::Rejoined { .. }));
+        let lost = news.iter().filter(|news| {
+            matches!(
+                news,
+                MembershipEvent::Down(_) | MembershipEvent::Rejoined { .. }
+            )
+        });
         assert_eq!(lost.count(), 0, "{number}: {news:?}");
     }
     assert!(network.is_complete());
@@ -182,15 +230,23 @@ fn an_event_is_handled_once_by_everybody_else() {
     let mut network = started(20, 12);
     network.run_until(secs(10), Network::is_complete).unwrap();
     network.clear_news();
-    let body = EventBody::Start { task: TaskId::blob(Digest::Sha256([1; 32])) };
+    let body = EventBody::Start {
+        task: TaskId::blob(Digest::Sha256([1; 32])),
+    };
     let signed = network.member(5).publish(body).unwrap();
     network.run_for(secs(2));
     for number in 0..20 {
-        let heard = network.news(number).iter().filter(|news| **news == MembershipEvent::Event(signed)).count();
+        let heard = network
+            .news(number)
+            .iter()
+            .filter(|news| **news == MembershipEvent::Event(signed))
+            .count();
         assert_eq!(heard, usize::from(number != 5), "{number}");
     }
     network.run_for(secs(10));
-    let events = (0..20).flat_map(|number| network.news(number)).filter(|n| matches!(n, MembershipEvent::Event(_)));
+    let events = (0..20)
+        .flat_map(|number| network.news(number))
+        .filter(|n| matches!(n, MembershipEvent::Event(_)));
     assert_eq!(events.count(), 19);
 }
 
@@ -203,9 +259,19 @@ fn clusters_do_not_mix() {
     network.run_for(secs(30));
     for number in 0..10 {
         // The others' only seed is of the wrong cluster: they stay alone.
-        assert_eq!(network.member(number).members().len(), if number % 2 == 0 { 4 } else { 0 });
+        assert_eq!(
+            network.member(number).members().len(),
+            if number % 2 == 0 { 4 } else { 0 }
+        );
     }
-    assert!(network.dropped.keys().any(|reason| reason.contains("unknown key")), "{:?}", network.dropped);
+    assert!(
+        network
+            .dropped
+            .keys()
+            .any(|reason| reason.contains("unknown key")),
+        "{:?}",
+        network.dropped
+    );
 }
 
 #[test]
@@ -243,7 +309,9 @@ fn a_run_is_the_same_every_time() {
         let mut network = started(20, 16);
         network.loss = 0.05;
         network.run_for(secs(20));
-        (0..20).map(|number| network.news(number)).collect::<Vec<_>>()
+        (0..20)
+            .map(|number| network.news(number))
+            .collect::<Vec<_>>()
     };
     assert_eq!(run(), run());
 }
@@ -256,6 +324,10 @@ fn one_address_for_two_members_does_not_flood() {
     network.start_impostor(9, 3);
     network.clear_news();
     network.run_for(secs(30));
-    let rejoined = network.news(3).iter().filter(|n| matches!(n, MembershipEvent::Rejoined { .. })).count();
+    let rejoined = network
+        .news(3)
+        .iter()
+        .filter(|n| matches!(n, MembershipEvent::Rejoined { .. }))
+        .count();
     assert!(rejoined <= 30, "{rejoined}");
 }

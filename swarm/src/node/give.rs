@@ -27,18 +27,34 @@ impl Node {
         let Some((ticket, steps)) = self.uploads.request(id, from, holds) else {
             return self.send(from, id, Message::NoTurn(None));
         };
-        self.turns.insert(ticket, Turn { to: from, task: id, offered: None, piece: None, served: false });
+        self.turns.insert(
+            ticket,
+            Turn {
+                to: from,
+                task: id,
+                offered: None,
+                piece: None,
+                served: false,
+            },
+        );
         self.go_on(steps, now);
     }
 
     fn go_on(&mut self, steps: Vec<Step>, now: Instant) {
         for step in steps {
             let (Step::Offer(ticket) | Step::Serve(ticket)) = step;
-            let Some(turn) = self.turns.get_mut(&ticket) else { continue };
+            let Some(turn) = self.turns.get_mut(&ticket) else {
+                continue;
+            };
             let (to, task) = (turn.to, turn.task);
             if let (Step::Serve(_), Some(piece)) = (step, turn.piece) {
                 turn.served = true;
-                self.outputs.push_back(Output::Serve { ticket, to, task, piece });
+                self.outputs.push_back(Output::Serve {
+                    ticket,
+                    to,
+                    task,
+                    piece,
+                });
             } else {
                 turn.offered = Some(now);
                 let named = self.name(&task, ticket);
@@ -58,8 +74,17 @@ impl Node {
         self.uploads.name(ticket, &have)
     }
 
-    pub(super) fn taken(&mut self, id: TaskId, from: NodeId, ticket: Ticket, piece: PieceIndex, now: Instant) {
-        let Some((geometry, have)) = self.held(&id) else { return };
+    pub(super) fn taken(
+        &mut self,
+        id: TaskId,
+        from: NodeId,
+        ticket: Ticket,
+        piece: PieceIndex,
+        now: Instant,
+    ) {
+        let Some((geometry, have)) = self.held(&id) else {
+            return;
+        };
         let (bytes, held) = (geometry.piece_size().bytes(), have.contains(piece));
         match self.turns.get_mut(&ticket) {
             Some(turn) if held => {
@@ -70,7 +95,11 @@ impl Node {
             }
             _ => {
                 self.end_turn(ticket, now);
-                let why = if held { None } else { Some(ErrorKind::NotFound) };
+                let why = if held {
+                    None
+                } else {
+                    Some(ErrorKind::NotFound)
+                };
                 self.send(from, id, Message::NoPiece(piece, why));
             }
         }
@@ -78,11 +107,18 @@ impl Node {
 
     /// A piece has left completely; `took` is how long that was.
     pub fn handle_given(&mut self, ticket: Ticket, took: Duration, now: Instant) {
-        let Some(turn) = self.turns.get_mut(&ticket) else { return };
+        let Some(turn) = self.turns.get_mut(&ticket) else {
+            return;
+        };
         turn.served = false;
-        let (id, Some(piece)) = (turn.task, turn.piece) else { return };
-        let Some((geometry, _)) = self.held(&id) else { return };
-        self.uploads.gave(geometry.piece_length(piece), took, self.intake.rate(now));
+        let (id, Some(piece)) = (turn.task, turn.piece) else {
+            return;
+        };
+        let Some((geometry, _)) = self.held(&id) else {
+            return;
+        };
+        self.uploads
+            .gave(geometry.piece_length(piece), took, self.intake.rate(now));
         self.intake.widen(self.uploads.answer(), now);
         self.tell_of_room(now);
         self.end_turn(ticket, now);
@@ -91,29 +127,50 @@ impl Node {
 
     /// A turn was offered [`crate::times::GONE`] ago: it goes to others if nothing was said to it.
     pub fn handle_lapsed(&mut self, ticket: Ticket, now: Instant) {
-        if self.turns.get(&ticket).is_some_and(|turn| turn.piece.is_none()) {
+        if self
+            .turns
+            .get(&ticket)
+            .is_some_and(|turn| turn.piece.is_none())
+        {
             self.end_turn(ticket, now);
         }
     }
 
     /// Gives up the turns of those who are silent.
     pub fn forsake(&mut self, silent: impl Fn(NodeId) -> bool, now: Instant) {
-        let forsaken: Vec<Ticket> =
-            self.turns.iter().filter(|(_, turn)| silent(turn.to)).map(|(ticket, _)| *ticket).collect();
+        let forsaken: Vec<Ticket> = self
+            .turns
+            .iter()
+            .filter(|(_, turn)| silent(turn.to))
+            .map(|(ticket, _)| *ticket)
+            .collect();
         for ticket in forsaken {
             self.end_turn(ticket, now);
         }
     }
 
-    pub(super) fn end_turn_of(&mut self, id: TaskId, peer: NodeId, piece: Option<PieceIndex>, now: Instant) {
+    pub(super) fn end_turn_of(
+        &mut self,
+        id: TaskId,
+        peer: NodeId,
+        piece: Option<PieceIndex>,
+        now: Instant,
+    ) {
         let meant = |turn: &Turn| turn.to == peer && turn.task == id && turn.piece == piece;
-        if let Some(ticket) = self.turns.iter().find(|(_, turn)| meant(turn)).map(|(ticket, _)| *ticket) {
+        if let Some(ticket) = self
+            .turns
+            .iter()
+            .find(|(_, turn)| meant(turn))
+            .map(|(ticket, _)| *ticket)
+        {
             self.end_turn(ticket, now);
         }
     }
 
     fn end_turn(&mut self, ticket: Ticket, now: Instant) {
-        let Some(turn) = self.turns.remove(&ticket) else { return };
+        let Some(turn) = self.turns.remove(&ticket) else {
+            return;
+        };
         if turn.served {
             self.outputs.push_back(Output::Stop(ticket));
         }

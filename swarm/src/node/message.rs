@@ -81,7 +81,11 @@ impl Message {
     #[must_use]
     pub fn awaited(&self) -> Option<u64> {
         match self {
-            Self::Call(number, call) if !matches!(**call, Call::ReportError(_) | Call::Compare(_)) => Some(*number),
+            Self::Call(number, call)
+                if !matches!(**call, Call::ReportError(_) | Call::Compare(_)) =>
+            {
+                Some(*number)
+            }
             Self::Offer(number, _) => Some(*number),
             _ => None,
         }

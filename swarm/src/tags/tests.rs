@@ -21,11 +21,19 @@ fn accepts(number: u8) -> Accepts {
 }
 
 fn meaning(byte: u8) -> Meaning {
-    Meaning { digest: Digest::Sha256([byte; 32]), media_type: ManifestType::OciImage, length: 7 }
+    Meaning {
+        digest: Digest::Sha256([byte; 32]),
+        media_type: ManifestType::OciImage,
+        length: 7,
+    }
 }
 
 fn means(byte: u8, age: Duration) -> TagNews {
-    TagNews::Means { accepts: accepts(0), meaning: meaning(byte), age }
+    TagNews::Means {
+        accepts: accepts(0),
+        meaning: meaning(byte),
+        age,
+    }
 }
 
 /// One home, one kind of asker.
@@ -36,11 +44,15 @@ struct Home {
 
 impl Home {
     fn new() -> Self {
-        Self { tags: Tags::default(), now: Instant::now() }
+        Self {
+            tags: Tags::default(),
+            now: Instant::now(),
+        }
     }
 
     fn ask(&mut self, from: u8) -> TagAnswer {
-        self.tags.ask(node(from), tag(1), accepts(0), MINUTE, self.now)
+        self.tags
+            .ask(node(from), tag(1), accepts(0), MINUTE, self.now)
     }
 
     fn tell(&mut self, from: u8, news: TagNews) {
@@ -59,14 +71,28 @@ fn one_asks_and_all_learn_of_it_until_it_is_too_old() {
     assert!(home.waits(2) && home.waits(1));
     home.now += SECOND;
     home.tell(1, means(7, SECOND));
-    assert_eq!(home.ask(2), TagAnswer::Means { meaning: meaning(7), age: SECOND });
+    assert_eq!(
+        home.ask(2),
+        TagAnswer::Means {
+            meaning: meaning(7),
+            age: SECOND
+        }
+    );
     home.now += MINUTE - SECOND - Duration::from_nanos(1);
     assert!(matches!(home.ask(2), TagAnswer::Means { .. }));
     home.now += Duration::from_nanos(1);
     assert_eq!(home.ask(2), TagAnswer::Ask, "as old as is of use to nobody");
     // To one who is content with less it still is.
-    let answer = home.tags.ask(node(3), tag(1), accepts(0), MINUTE * 2, home.now);
-    assert_eq!(answer, TagAnswer::Means { meaning: meaning(7), age: MINUTE });
+    let answer = home
+        .tags
+        .ask(node(3), tag(1), accepts(0), MINUTE * 2, home.now);
+    assert_eq!(
+        answer,
+        TagAnswer::Means {
+            meaning: meaning(7),
+            age: MINUTE
+        }
+    );
 }
 
 #[test]
@@ -79,9 +105,19 @@ fn who_does_not_answer_is_waited_for_no_longer_than_that() {
     assert_eq!(home.ask(2), TagAnswer::Ask);
     assert!(home.waits(3));
     // The first one's failure is not the second one's.
-    home.tell(1, TagNews::Failed { accepts: accepts(0) });
+    home.tell(
+        1,
+        TagNews::Failed {
+            accepts: accepts(0),
+        },
+    );
     assert!(home.waits(3));
-    home.tell(2, TagNews::Failed { accepts: accepts(0) });
+    home.tell(
+        2,
+        TagNews::Failed {
+            accepts: accepts(0),
+        },
+    );
     assert_eq!(home.ask(3), TagAnswer::Ask);
 }
 
@@ -104,10 +140,22 @@ fn the_younger_answer_counts() {
     let mut home = Home::new();
     home.tell(1, means(1, SECOND * 10));
     home.tell(2, means(2, SECOND * 20));
-    assert_eq!(home.ask(3), TagAnswer::Means { meaning: meaning(1), age: SECOND * 10 });
+    assert_eq!(
+        home.ask(3),
+        TagAnswer::Means {
+            meaning: meaning(1),
+            age: SECOND * 10
+        }
+    );
     home.now += SECOND;
     home.tell(2, means(2, SECOND * 10));
-    assert_eq!(home.ask(3), TagAnswer::Means { meaning: meaning(2), age: SECOND * 10 });
+    assert_eq!(
+        home.ask(3),
+        TagAnswer::Means {
+            meaning: meaning(2),
+            age: SECOND * 10
+        }
+    );
 }
 
 #[test]
@@ -123,14 +171,24 @@ fn what_was_asked_before_a_push_does_not_come_back() {
     home.tell(1, means(1, SECOND + Duration::from_nanos(1)));
     assert!(home.waits(3), "who was told to ask is still asking");
     home.tell(2, means(2, SECOND / 2));
-    assert_eq!(home.ask(3), TagAnswer::Means { meaning: meaning(2), age: SECOND / 2 });
+    assert_eq!(
+        home.ask(3),
+        TagAnswer::Means {
+            meaning: meaning(2),
+            age: SECOND / 2
+        }
+    );
 }
 
 #[test]
 fn a_push_counts_whatever_was_accepted_and_for_no_other_tag() {
     let (mut tags, now) = (Tags::default(), Instant::now());
     for (of, kind) in [(1, 0), (1, 1), (2, 0)] {
-        let news = TagNews::Means { accepts: accepts(kind), meaning: meaning(kind), age: SECOND };
+        let news = TagNews::Means {
+            accepts: accepts(kind),
+            meaning: meaning(kind),
+            age: SECOND,
+        };
         tags.tell(node(1), tag(of), news, now);
     }
     let held = |tags: &Tags, of, kind| tags.meaning(tag(of), accepts(kind), MINUTE, now);
@@ -148,14 +206,32 @@ fn nonsense_is_not_kept() {
     home.tell(1, means(1, TTL_MAX));
     home.tell(1, means(1, Duration::MAX));
     for length in [0, LENGTH_MAX + 1, u64::MAX] {
-        let meaning = Meaning { length, ..meaning(1) };
-        home.tell(1, TagNews::Means { accepts: accepts(0), meaning, age: Duration::ZERO });
+        let meaning = Meaning {
+            length,
+            ..meaning(1)
+        };
+        home.tell(
+            1,
+            TagNews::Means {
+                accepts: accepts(0),
+                meaning,
+                age: Duration::ZERO,
+            },
+        );
     }
-    home.tell(1, TagNews::Failed { accepts: accepts(9) });
+    home.tell(
+        1,
+        TagNews::Failed {
+            accepts: accepts(9),
+        },
+    );
     assert_eq!(home.tags.tags.len(), 0);
     // And nobody gets what is a day old, however long it is of use to him.
     home.tell(1, means(1, TTL_MAX - SECOND));
-    let ask = |home: &mut Home| home.tags.ask(node(1), tag(1), accepts(0), Duration::MAX, home.now);
+    let ask = |home: &mut Home| {
+        home.tags
+            .ask(node(1), tag(1), accepts(0), Duration::MAX, home.now)
+    };
     assert!(matches!(ask(&mut home), TagAnswer::Means { .. }));
     home.now += SECOND;
     assert_eq!(ask(&mut home), TagAnswer::Ask);
@@ -167,38 +243,80 @@ fn order_and_case_of_what_is_accepted_do_not_count_and_all_else_does() {
     for other in [&["c/d,a/b"][..], &["c/d", "a/b"], &["A/B", "c/d", " a/b ,"]] {
         assert_eq!(Accepts::new(other.iter().copied()), same, "{other:?}");
     }
-    for other in [&["a/b"][..], &["a/b", "c/d", "e/f"], &["a/b", "c/d;q=0.5"], &["a/bc/d"], &[], &["*/*"]] {
+    for other in [
+        &["a/b"][..],
+        &["a/b", "c/d", "e/f"],
+        &["a/b", "c/d;q=0.5"],
+        &["a/bc/d"],
+        &[],
+        &["*/*"],
+    ] {
         assert_ne!(Accepts::new(other.iter().copied()), same, "{other:?}");
     }
 }
 
 #[test]
 fn names_do_not_run_together() {
-    let ids = [["r", "a/b", "c"], ["r", "a", "b/c"], ["ra", "/b", "c"], ["r", "a/bc", ""], ["r", "a/b", "d"]];
-    let ids: BTreeSet<TagId> = ids.iter().map(|[registry, name, tag]| TagId::new(registry, name, tag)).collect();
+    let ids = [
+        ["r", "a/b", "c"],
+        ["r", "a", "b/c"],
+        ["ra", "/b", "c"],
+        ["r", "a/bc", ""],
+        ["r", "a/b", "d"],
+    ];
+    let ids: BTreeSet<TagId> = ids
+        .iter()
+        .map(|[registry, name, tag]| TagId::new(registry, name, tag))
+        .collect();
     assert_eq!(ids.len(), 5);
 }
 
 #[derive(Clone, Debug)]
 enum Step {
-    Ask { from: u8, tag: u32, kind: u8, fresh: u64 },
-    Means { from: u8, tag: u32, kind: u8, digest: u8, age: u64 },
-    Failed { from: u8, tag: u32, kind: u8 },
-    Forget { tag: u32 },
-    Pass { millis: u64 },
+    Ask {
+        from: u8,
+        tag: u32,
+        kind: u8,
+        fresh: u64,
+    },
+    Means {
+        from: u8,
+        tag: u32,
+        kind: u8,
+        digest: u8,
+        age: u64,
+    },
+    Failed {
+        from: u8,
+        tag: u32,
+        kind: u8,
+    },
+    Forget {
+        tag: u32,
+    },
+    Pass {
+        millis: u64,
+    },
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let (from, tag, kind) = (0..4u8, 0..3u32, 0..3u8);
     let of = (from, tag, kind);
     prop_oneof![
-        (of.clone(), 0..30u64).prop_map(|((from, tag, kind), fresh)| Step::Ask { from, tag, kind, fresh }),
-        (of.clone(), 0..=u8::MAX, 0..30u64).prop_map(|((from, tag, kind), digest, age)| Step::Means {
+        (of.clone(), 0..30u64).prop_map(|((from, tag, kind), fresh)| Step::Ask {
             from,
             tag,
             kind,
-            digest,
-            age
+            fresh
+        }),
+        (of.clone(), 0..=u8::MAX, 0..30u64).prop_map(|((from, tag, kind), digest, age)| {
+            Step::Means {
+                from,
+                tag,
+                kind,
+                digest,
+                age,
+            }
         }),
         of.prop_map(|(from, tag, kind)| Step::Failed { from, tag, kind }),
         (0..3u32).prop_map(|tag| Step::Forget { tag }),

@@ -16,7 +16,11 @@ impl Task {
         }
         // Where both sides begin a session at the same moment there are two: what the first has told since the second
         // one's offer was written down still holds.
-        if self.neighbours.get(&peer).is_some_and(|neighbour| !neighbour.is_up()) {
+        if self
+            .neighbours
+            .get(&peer)
+            .is_some_and(|neighbour| !neighbour.is_up())
+        {
             self.forget_offers(peer);
         }
         if self.know(peer, now) {
@@ -30,9 +34,15 @@ impl Task {
 
     /// A neighbour has more pieces.
     pub fn handle_have(&mut self, peer: NodeId, pieces: &[PieceRange], now: Instant) {
-        let existing: Vec<PieceRange> = pieces.iter().filter_map(|run| self.existing(*run)).collect();
+        let existing: Vec<PieceRange> = pieces
+            .iter()
+            .filter_map(|run| self.existing(*run))
+            .collect();
         let total = self.geometry.pieces() as usize;
-        self.note_offers(peer, existing.into_iter().flat_map(PieceRange::iter).take(total));
+        self.note_offers(
+            peer,
+            existing.into_iter().flat_map(PieceRange::iter).take(total),
+        );
         // By far the most common event: all that can follow is that this neighbour is asked, or that what was fetched counts as
         // passed on.
         if self.origin.waits_to_pass_on() {
@@ -90,7 +100,12 @@ impl Task {
     pub(super) fn meet_sources(&mut self, sources: &[PieceSource], now: Instant) {
         for source in sources {
             self.meet(&[source.node], now);
-            self.note_offers(source.node, self.existing(source.pieces).into_iter().flat_map(PieceRange::iter));
+            self.note_offers(
+                source.node,
+                self.existing(source.pieces)
+                    .into_iter()
+                    .flat_map(PieceRange::iter),
+            );
         }
     }
 
@@ -98,20 +113,27 @@ impl Task {
     fn know(&mut self, peer: NodeId, now: Instant) -> bool {
         if !self.neighbours.contains_key(&peer) {
             if self.neighbours.len() >= neighbour::NEIGHBOURS_MAX {
-                let expendable =
-                    self.neighbours.iter().find(|(_, neighbour)| neighbour.expendable(self.pieces.held(), now));
-                let Some(expendable) = expendable.map(|(peer, _)| *peer) else { return false };
+                let expendable = self
+                    .neighbours
+                    .iter()
+                    .find(|(_, neighbour)| neighbour.expendable(self.pieces.held(), now));
+                let Some(expendable) = expendable.map(|(peer, _)| *peer) else {
+                    return false;
+                };
                 self.forget_offers(expendable);
                 self.neighbours.remove(&expendable);
             }
             let silence = self.patience.with(peer, times::SILENCE);
-            self.neighbours.insert(peer, Neighbour::new(self.geometry.pieces(), silence));
+            self.neighbours
+                .insert(peer, Neighbour::new(self.geometry.pieces(), silence));
         }
         true
     }
 
     fn note_offers(&mut self, peer: NodeId, pieces: impl Iterator<Item = PieceIndex>) {
-        let Some(neighbour) = self.neighbours.get_mut(&peer) else { return };
+        let Some(neighbour) = self.neighbours.get_mut(&peer) else {
+            return;
+        };
         for piece in pieces {
             if neighbour.offer(piece) {
                 self.pieces.offered(piece);
@@ -121,7 +143,11 @@ impl Task {
     }
 
     pub(super) fn forget_offers(&mut self, peer: NodeId) -> Vec<PieceIndex> {
-        let offered = self.neighbours.get_mut(&peer).map(Neighbour::withdraw_all).unwrap_or_default();
+        let offered = self
+            .neighbours
+            .get_mut(&peer)
+            .map(Neighbour::withdraw_all)
+            .unwrap_or_default();
         for piece in &offered {
             self.pieces.withdrawn(*piece);
         }

@@ -1,7 +1,8 @@
 //! What a downloader asks its shell to do.
 
 use darter_tracker::{
-    ClientErrorRequest, NodeId, PieceIndex, PieceRange, PullPieceRequest, RegisterRequest, ReportPieceRequest,
+    ClientErrorRequest, NodeId, PieceIndex, PieceRange, PullPieceRequest, RegisterRequest,
+    ReportPieceRequest,
 };
 use std::time::Duration;
 

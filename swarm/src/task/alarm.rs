@@ -19,7 +19,11 @@ pub(super) struct Alarm {
 
 impl Alarm {
     pub(super) fn new(now: Instant) -> Self {
-        Self { awake: Awake::default(), looked: now, deadline: None }
+        Self {
+            awake: Awake::default(),
+            looked: now,
+            deadline: None,
+        }
     }
 
     /// Everything is looked at now.

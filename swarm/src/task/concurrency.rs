@@ -11,7 +11,10 @@ use crate::home::lease::RUNS_ALONE;
 use crate::times;
 use crate::tuning::SAMPLES;
 
-const _: () = assert!(RUNS_ALONE < RegisterRequest::RUNS_MAX, "a new home hears of all of them");
+const _: () = assert!(
+    RUNS_ALONE < RegisterRequest::RUNS_MAX,
+    "a new home hears of all of them"
+);
 
 /// Twice as many runs have paid off if they bring so many times as much.
 const PAYS: f64 = 1.25;
@@ -29,7 +32,12 @@ pub(super) struct Concurrency {
 
 impl Default for Concurrency {
     fn default() -> Self {
-        Self { runs: 1, half: 0.0, window: None, again: None }
+        Self {
+            runs: 1,
+            half: 0.0,
+            window: None,
+            again: None,
+        }
     }
 }
 
@@ -72,7 +80,10 @@ impl Concurrency {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::disallowed_methods, reason = "a test needs some instant to start at")]
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "a test needs some instant to start at"
+    )]
 
     use std::time::Duration;
 
@@ -86,7 +97,9 @@ mod tests {
         let second = |number| {
             while at < Duration::from_secs(number) {
                 let runs = concurrency.runs();
-                at += Duration::from_secs_f64(f64::from(PIECE) / (each * runs as u64).min(all) as f64);
+                at += Duration::from_secs_f64(
+                    f64::from(PIECE) / (each * runs as u64).min(all) as f64,
+                );
                 concurrency.came(PIECE, runs, begin + at);
             }
             concurrency.runs()
@@ -96,9 +109,21 @@ mod tests {
 
     #[test]
     fn there_are_as_many_as_raise_the_rate() {
-        assert_eq!(after_seconds(50 << 20, 1 << 40), [8; 7], "each connection is limited");
-        assert_eq!(after_seconds(50 << 20, 210 << 20)[..5], [4; 5], "and so is the link");
-        assert_eq!(after_seconds(1 << 30, 1 << 30)[..5], [1; 5], "the link alone is");
+        assert_eq!(
+            after_seconds(50 << 20, 1 << 40),
+            [8; 7],
+            "each connection is limited"
+        );
+        assert_eq!(
+            after_seconds(50 << 20, 210 << 20)[..5],
+            [4; 5],
+            "and so is the link"
+        );
+        assert_eq!(
+            after_seconds(1 << 30, 1 << 30)[..5],
+            [1; 5],
+            "the link alone is"
+        );
     }
 
     #[test]
@@ -106,7 +131,10 @@ mod tests {
         let (mut concurrency, begin) = (Concurrency::default(), Instant::now());
         let at = |number: u32| begin + Duration::from_millis(50) * number;
         assert!((0..20).any(|number| concurrency.came(1000, 1, at(number))));
-        assert!(!(20..90).any(|number| concurrency.came(1000, 1, at(number))), "the home lends no other");
+        assert!(
+            !(20..90).any(|number| concurrency.came(1000, 1, at(number))),
+            "the home lends no other"
+        );
         assert_eq!(concurrency.runs(), 2);
     }
 }

@@ -30,15 +30,27 @@ impl Stranded {
 
     /// How long a reader waits for such a piece.
     fn longest(&self, tuning: &Tuning) -> Duration {
-        let queue = self.piece_time.map_or(tuning.withheld * 2, |usual| usual * PIECES_BEFORE);
+        let queue = self
+            .piece_time
+            .map_or(tuning.withheld * 2, |usual| usual * PIECES_BEFORE);
         queue.max(tuning.withheld)
     }
 
     /// Those that are waited for now; returns the ones that have been for too long, whose time begins again.
-    fn look(&mut self, awaited: impl Iterator<Item = PieceIndex>, tuning: &Tuning, now: Instant) -> Vec<PieceIndex> {
+    fn look(
+        &mut self,
+        awaited: impl Iterator<Item = PieceIndex>,
+        tuning: &Tuning,
+        now: Instant,
+    ) -> Vec<PieceIndex> {
         let (before, longest) = (std::mem::take(&mut self.since), self.longest(tuning));
-        self.since = awaited.map(|piece| (piece, before.get(&piece).copied().unwrap_or(now))).collect();
-        let overdue = self.since.iter_mut().filter(|(_, since)| now.saturating_duration_since(**since) >= longest);
+        self.since = awaited
+            .map(|piece| (piece, before.get(&piece).copied().unwrap_or(now)))
+            .collect();
+        let overdue = self
+            .since
+            .iter_mut()
+            .filter(|(_, since)| now.saturating_duration_since(**since) >= longest);
         let begin_again = |(piece, since): (&PieceIndex, &mut Instant)| {
             *since = now;
             *piece
@@ -48,7 +60,10 @@ impl Stranded {
 
     /// When the first of them has been waited for too long.
     pub(super) fn deadline(&self, tuning: &Tuning) -> Option<Instant> {
-        self.since.values().min().map(|since| *since + self.longest(tuning))
+        self.since
+            .values()
+            .min()
+            .map(|since| *since + self.longest(tuning))
     }
 }
 
@@ -73,35 +88,59 @@ impl Task {
     fn need(&self, waiting: &Waiting, now: Instant) -> Need {
         let piece = waiting.piece;
         let patient = now.saturating_duration_since(waiting.since) < times::SILENCE;
-        if patient || self.pieces.held().contains(piece) || self.coming(piece) || !self.may_judge(now) {
+        if patient
+            || self.pieces.held().contains(piece)
+            || self.coming(piece)
+            || !self.may_judge(now)
+        {
             return Need::Nothing;
         }
-        if self.link.silent(&self.patience, now) { Need::Alone } else { Need::Urgent }
+        if self.link.silent(&self.patience, now) {
+            Need::Alone
+        } else {
+            Need::Urgent
+        }
     }
 
     /// The piece to ask the home for as urgent: not one that a peer can give whom it has just named.
     pub(super) fn urgent(&self, now: Instant) -> Option<PieceIndex> {
         let urgent = |waiting: &&Waiting| {
             self.need(waiting, now) == Need::Urgent
-                && !(self.link.pulls.told_of(waiting.piece, self.tuning.named_pause, now)
+                && !(self
+                    .link
+                    .pulls
+                    .told_of(waiting.piece, self.tuning.named_pause, now)
                     && self.offered(waiting.piece, now))
         };
-        self.waiting().iter().find(urgent).map(|waiting| waiting.piece)
+        self.waiting()
+            .iter()
+            .find(urgent)
+            .map(|waiting| waiting.piece)
     }
 
     /// Whether somebody offers `piece` who has not failed.
     fn offered(&self, piece: PieceIndex, now: Instant) -> bool {
-        self.neighbours.values().any(|neighbour| neighbour.has(piece) && !neighbour.paused(now))
+        self.neighbours
+            .values()
+            .any(|neighbour| neighbour.has(piece) && !neighbour.paused(now))
     }
 
     /// What is waited for and not held, once however many readers do, as long as the first of them.
     fn waiting(&self) -> Vec<Waiting> {
         let mut first: BTreeMap<PieceIndex, Instant> = BTreeMap::new();
-        for waiting in self.readers.waiting.values().filter(|waiting| !self.pieces.held().contains(waiting.piece)) {
+        for waiting in self
+            .readers
+            .waiting
+            .values()
+            .filter(|waiting| !self.pieces.held().contains(waiting.piece))
+        {
             let since = first.entry(waiting.piece).or_insert(waiting.since);
             *since = waiting.since.min(*since);
         }
-        first.into_iter().map(|(piece, since)| Waiting { piece, since }).collect()
+        first
+            .into_iter()
+            .map(|(piece, since)| Waiting { piece, since })
+            .collect()
     }
 
     /// Does what readers need at once.
@@ -123,7 +162,11 @@ impl Task {
         if !self.may_judge(now) {
             return;
         }
-        let mut awaited: Vec<PieceIndex> = self.waiting().into_iter().map(|waiting| waiting.piece).collect();
+        let mut awaited: Vec<PieceIndex> = self
+            .waiting()
+            .into_iter()
+            .map(|waiting| waiting.piece)
+            .collect();
         awaited.retain(|piece| self.pieces.offers(*piece) > 0);
         for piece in self.stranded.look(awaited.into_iter(), &self.tuning, now) {
             self.complain(piece, now);
@@ -133,7 +176,9 @@ impl Task {
     /// Gives up those who keep a reader waiting for `piece`: what they offer counts again when the home names them.
     fn complain(&mut self, piece: PieceIndex, now: Instant) {
         for peer in self.idle(piece, now) {
-            let Some(neighbour) = self.neighbours.get_mut(&peer) else { continue };
+            let Some(neighbour) = self.neighbours.get_mut(&peer) else {
+                continue;
+            };
             if neighbour.fail_turn(Some(ErrorKind::Unreachable), now, &mut self.rng) {
                 self.questions.unanswered += 1;
                 self.actions.push_back(Action::Decline { peer });
@@ -141,7 +186,10 @@ impl Task {
             let asked: Vec<PieceIndex> = neighbour.requested().collect();
             for asked in &asked {
                 neighbour.fail(*asked, Some(ErrorKind::Unreachable), now, &mut self.rng);
-                self.actions.push_back(Action::Cancel { peer, piece: *asked });
+                self.actions.push_back(Action::Cancel {
+                    peer,
+                    piece: *asked,
+                });
             }
             for asked in asked {
                 self.want_again(asked);
@@ -149,11 +197,20 @@ impl Task {
             let offered = self.forget_offers(peer);
             if self.link.registered_home() == Some(peer) {
                 // A home does not avoid itself: what it does not give is off its list, and lent.
-                let missing = offered.into_iter().filter(|piece| !self.pieces.held().contains(*piece));
+                let missing = offered
+                    .into_iter()
+                    .filter(|piece| !self.pieces.held().contains(*piece));
                 let pieces = PieceRange::gather(missing);
                 self.blame(peer, pieces, ErrorKind::NotFound);
             } else {
-                self.blame(peer, vec![PieceRange { first: piece, count: 1 }], ErrorKind::Unreachable);
+                self.blame(
+                    peer,
+                    vec![PieceRange {
+                        first: piece,
+                        count: 1,
+                    }],
+                    ErrorKind::Unreachable,
+                );
             }
         }
     }
@@ -162,11 +219,22 @@ impl Task {
     /// owed a turn for as long. Whoever has had the piece for a moment only is not to blame. If there are none, all that offer it.
     fn idle(&self, piece: PieceIndex, now: Instant) -> Vec<NodeId> {
         let before = now.checked_sub(self.stranded.longest(&self.tuning) / 2);
-        let asked = self.neighbours.values().any(|neighbour| neighbour.asked(piece));
+        let asked = self
+            .neighbours
+            .values()
+            .any(|neighbour| neighbour.asked(piece));
         let (mut idle, mut offering) = (Vec::new(), Vec::new());
-        for (peer, neighbour) in self.neighbours.iter().filter(|(_, neighbour)| neighbour.has(piece)) {
+        for (peer, neighbour) in self
+            .neighbours
+            .iter()
+            .filter(|(_, neighbour)| neighbour.has(piece))
+        {
             offering.push(*peer);
-            let owes = if asked { neighbour.asked_since(piece) } else { neighbour.in_line_since() };
+            let owes = if asked {
+                neighbour.asked_since(piece)
+            } else {
+                neighbour.in_line_since()
+            };
             if owes.is_some_and(|since| Some(since) <= before) {
                 idle.push(*peer);
             }
@@ -180,9 +248,20 @@ impl Task {
         if !self.origin.may_ask(now) || self.origin.whole_only() {
             return;
         }
-        let why = if self.is_offered(piece) { Fallback::PeersSlow } else { Fallback::HomeSilent };
+        let why = if self.is_offered(piece) {
+            Fallback::PeersSlow
+        } else {
+            Fallback::HomeSilent
+        };
         self.actions.push_back(Action::CountFallback(why));
-        let actions = self.origin.start(None, PieceRange { first: piece, count: 1 }, now);
+        let actions = self.origin.start(
+            None,
+            PieceRange {
+                first: piece,
+                count: 1,
+            },
+            now,
+        );
         self.actions.extend(actions);
     }
 
@@ -195,12 +274,22 @@ impl Task {
             return self.fetch_whole(now);
         }
         let awaited = self.waiting().first().map(|waiting| waiting.piece);
-        let Some(first) = awaited.or_else(|| self.pieces.held().missing().find(|piece| self.wants(*piece))) else {
+        let Some(first) = awaited.or_else(|| {
+            self.pieces
+                .held()
+                .missing()
+                .find(|piece| self.wants(*piece))
+        }) else {
             return;
         };
-        let lacks = |piece: &u32| !self.pieces.held().contains(PieceIndex(*piece)) && self.wants(PieceIndex(*piece));
+        let lacks = |piece: &u32| {
+            !self.pieces.held().contains(PieceIndex(*piece)) && self.wants(PieceIndex(*piece))
+        };
         let gap = (first.0..self.geometry.pieces()).take_while(lacks);
-        let pieces = PieceRange { first, count: gap.count() as u32 };
+        let pieces = PieceRange {
+            first,
+            count: gap.count() as u32,
+        };
         let actions = self.origin.start(None, pieces, now);
         self.actions.extend(actions);
     }

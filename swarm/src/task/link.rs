@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use darter_tracker::{
-    Added, Bitmap, LeaseId, Mark, NodeId, Pause, PieceIndex, PieceRange, PullPieceRequest, RegisterRequest,
-    ReportPieceRequest, TrackerError,
+    Added, Bitmap, LeaseId, Mark, NodeId, Pause, PieceIndex, PieceRange, PullPieceRequest,
+    RegisterRequest, ReportPieceRequest, TrackerError,
 };
 
 use self::calls::{Pulls, Reports};
@@ -109,8 +109,13 @@ impl Link {
         began_since: impl FnOnce(Instant) -> bool,
         now: Instant,
     ) -> bool {
-        let Some(at) = self.order.iter().position(|node| *node == home) else { return false };
-        let sent = self.asked.insert(home, Asked::default()).and_then(|asked| asked.sent);
+        let Some(at) = self.order.iter().position(|node| *node == home) else {
+            return false;
+        };
+        let sent = self
+            .asked
+            .insert(home, Asked::default())
+            .and_then(|asked| asked.sent);
         // One of lower rank, from the time before the present one answered.
         if at > self.at {
             return false;
@@ -125,7 +130,12 @@ impl Link {
             self.reports.pieces = have.iter().collect();
             self.reports.due = true;
         }
-        (self.registered, self.moved, self.silent_since, self.pulls.next) = (true, true, None, now);
+        (
+            self.registered,
+            self.moved,
+            self.silent_since,
+            self.pulls.next,
+        ) = (true, true, None, now);
         true
     }
 
@@ -160,7 +170,9 @@ impl Link {
                 self.register_again();
             }
             TrackerError::NotRegistered { .. } => {}
-            TrackerError::Unreachable { .. } | TrackerError::Refused { .. } | TrackerError::Overloaded => {
+            TrackerError::Unreachable { .. }
+            | TrackerError::Refused { .. }
+            | TrackerError::Overloaded => {
                 asked.put_off(now);
                 if present {
                     self.turn_to(self.at + 1, now);
@@ -203,14 +215,21 @@ impl Link {
 
     /// Since when nothing has come from the present home, if it owes an answer.
     fn silent_since(&self) -> Option<Instant> {
-        self.owed_since().map(|owed| self.heard.map_or(owed, |heard| heard.max(owed)))
+        self.owed_since()
+            .map(|owed| self.heard.map_or(owed, |heard| heard.max(owed)))
     }
 
     /// When the first call was made that the present home has not answered.
     fn owed_since(&self) -> Option<Instant> {
         // Once registered, a Register that is still on its way is not waited for.
-        let register = self.present().and_then(|asked| asked.sent).filter(|_| !self.registered);
-        [register, self.pulls.sent, self.reports.sent].into_iter().flatten().min()
+        let register = self
+            .present()
+            .and_then(|asked| asked.sent)
+            .filter(|_| !self.registered);
+        [register, self.pulls.sent, self.reports.sent]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn present(&self) -> Option<&Asked> {
@@ -220,7 +239,10 @@ impl Link {
     /// Since when nothing has come from the present home, which owes an answer. Its life counts for [`times::TIMEOUT`].
     fn waiting_since(&self) -> Option<Instant> {
         let owed = self.owed_since()?;
-        Some(self.heard.map_or(owed, |heard| heard.clamp(owed, owed + times::TIMEOUT)))
+        Some(
+            self.heard
+                .map_or(owed, |heard| heard.clamp(owed, owed + times::TIMEOUT)),
+        )
     }
 
     /// When the present home is to be left, unless something comes from it. Leaving is cheap: the running leases are carried along, and
@@ -231,7 +253,10 @@ impl Link {
 
     /// Since when no home has answered.
     fn without_since(&self) -> Option<Instant> {
-        [self.silent_since, self.waiting_since()].into_iter().flatten().min()
+        [self.silent_since, self.waiting_since()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether a reader has waited for a home long enough: it is served from the registry then, piece by piece.
@@ -240,7 +265,9 @@ impl Link {
     }
 
     fn silent_at(&self, patience: &Patience) -> Option<Instant> {
-        let silence = self.home().map_or(times::SILENCE, |home| patience.with(home, times::SILENCE));
+        let silence = self
+            .home()
+            .map_or(times::SILENCE, |home| patience.with(home, times::SILENCE));
         Some(self.without_since()? + silence)
     }
 
@@ -265,7 +292,8 @@ impl Link {
         let present = self.at;
         let candidates = self.order.iter().take(present + 1).enumerate();
         let due = candidates.filter(|(at, node)| {
-            (*at < present || !registered) && self.asked.get(node).is_none_or(|asked| asked.ready(now))
+            (*at < present || !registered)
+                && self.asked.get(node).is_none_or(|asked| asked.ready(now))
         });
         let due: Vec<NodeId> = due.map(|(_, node)| *node).collect();
         for node in &due {
@@ -274,13 +302,22 @@ impl Link {
         due
     }
 
-    pub(super) fn deadlines(&self, patience: &Patience, now: Instant) -> impl Iterator<Item = Instant> {
+    pub(super) fn deadlines(
+        &self,
+        patience: &Patience,
+        now: Instant,
+    ) -> impl Iterator<Item = Instant> {
         let pull = Some(self.pulls.next).filter(|_| self.registered && self.pulls.sent.is_none());
         let again: Vec<Instant> = self
             .order
             .iter()
             .take(self.at + 1)
-            .filter_map(|node| self.asked.get(node).filter(|asked| asked.sent.is_none())?.again)
+            .filter_map(|node| {
+                self.asked
+                    .get(node)
+                    .filter(|asked| asked.sent.is_none())?
+                    .again
+            })
             .collect();
         [self.leave_at(patience), self.silent_at(patience), pull]
             .into_iter()
@@ -300,8 +337,16 @@ impl Task {
 
     /// Members have come or gone, and `homes` are those to ask now. A pull keeps the home that has it on its list while that is a
     /// member, unless it is the last of `homes`: a node that is not in rank is its own last resort.
-    pub(crate) fn handle_members(&mut self, mut homes: Vec<NodeId>, present_is_member: bool, now: Instant) {
-        let present = self.link.registered_home().filter(|home| present_is_member && homes.last() != Some(home));
+    pub(crate) fn handle_members(
+        &mut self,
+        mut homes: Vec<NodeId>,
+        present_is_member: bool,
+        now: Instant,
+    ) {
+        let present = self
+            .link
+            .registered_home()
+            .filter(|home| present_is_member && homes.last() != Some(home));
         if let Some(present) = present {
             homes.retain(|home| *home != present);
             homes.insert(0, present);
@@ -311,7 +356,12 @@ impl Task {
 
     /// Makes the calls that are due.
     pub(super) fn drive_link(&mut self, now: Instant) {
-        if self.may_judge(now) && self.link.leave_at(&self.patience).is_some_and(|at| now >= at) {
+        if self.may_judge(now)
+            && self
+                .link
+                .leave_at(&self.patience)
+                .is_some_and(|at| now >= at)
+        {
             if let Some((home, last)) = self.link.home().zip(self.link.silent_since()) {
                 tracing::debug!(task = %self.id, %home, silent = ?now.saturating_duration_since(last), "the home is left");
                 self.patience.give_up(home, last, now);
@@ -347,12 +397,22 @@ impl Task {
         if renewal.is_none() && !self.link.reports.due && !done {
             return;
         }
-        let Renewal { lease, release, pause } = renewal.unwrap_or_default();
+        let Renewal {
+            lease,
+            release,
+            pause,
+        } = renewal.unwrap_or_default();
         self.link.reports.pieces.sort_unstable();
         let pieces = PieceRange::gather(self.link.reports.pieces.drain(..));
         self.link.reports.due = false;
         self.link.reports.sent = Some(now);
-        let request = ReportPieceRequest { task: self.id, lease, pieces, release, pause: Added(pause) };
+        let request = ReportPieceRequest {
+            task: self.id,
+            lease,
+            pieces,
+            release,
+            pause: Added(pause),
+        };
         self.actions.push_back(Action::Report { home, request });
     }
 
@@ -372,13 +432,15 @@ impl Task {
     }
 
     pub(super) fn may_fetch_more(&self) -> bool {
-        self.fetching() + self.origin.fetching_elsewhere < self.tuning.runs_per_node.max(self.origin.concurrency())
+        self.fetching() + self.origin.fetching_elsewhere
+            < self.tuning.runs_per_node.max(self.origin.concurrency())
     }
 
     /// Whether a reader has waited a while for something that nobody offers.
     fn reader_lacks(&self, unoffered: &Bitmap, now: Instant) -> bool {
-        let waits =
-            |waiting: &Waiting| now >= waiting.since + self.tuning.reader_patience && unoffered.contains(waiting.piece);
+        let waits = |waiting: &Waiting| {
+            now >= waiting.since + self.tuning.reader_patience && unoffered.contains(waiting.piece)
+        };
         self.readers.waiting.values().any(waits)
     }
 
@@ -388,13 +450,21 @@ impl Task {
         }
         // What a reader needs at once does not wait for the next turn to ask.
         let urgent = self.urgent(now);
-        let due = if urgent.is_some() { self.link.pulls.last + times::PULSE } else { self.link.pulls.next };
+        let due = if urgent.is_some() {
+            self.link.pulls.last + times::PULSE
+        } else {
+            self.link.pulls.next
+        };
         if now < due {
             return;
         }
         let wanted = self.wanted();
         let mut unoffered = wanted.clone().into_owned();
-        for neighbour in self.neighbours.values().filter(|neighbour| !neighbour.paused(now)) {
+        for neighbour in self
+            .neighbours
+            .values()
+            .filter(|neighbour| !neighbour.paused(now))
+        {
             unoffered.remove_all(neighbour.offered());
         }
         // While neighbours give something they will give the rest: whoever is sent to others only stands in more lines.
@@ -424,18 +494,32 @@ impl Task {
             return;
         }
         let urgent = urgent.or_else(|| unoffered.iter().next().filter(|_| parts));
-        let mut lacking = if fed && !parts { Vec::new() } else { PieceRange::gather(unoffered.iter()) };
+        let mut lacking = if fed && !parts {
+            Vec::new()
+        } else {
+            PieceRange::gather(unoffered.iter())
+        };
         // What at most one neighbour offers, and does not give, is as good as lacking: the home knows whether others have it.
         if let Some(piece) = urgent.filter(|piece| self.pieces.offers(*piece) <= 1)
             && !unoffered.contains(piece)
         {
-            lacking.insert(0, PieceRange { first: piece, count: 1 });
+            lacking.insert(
+                0,
+                PieceRange {
+                    first: piece,
+                    count: 1,
+                },
+            );
         }
         lacking.truncate(PullPieceRequest::LACKING_MAX);
         if parts {
             Mark::Only.put(&mut lacking);
         }
-        (self.link.pulls.sent, self.link.pulls.last, self.link.pulls.may_lend) = (Some(now), now, can_fetch);
+        (
+            self.link.pulls.sent,
+            self.link.pulls.last,
+            self.link.pulls.may_lend,
+        ) = (Some(now), now, can_fetch);
         self.link.pulls.urgent = urgent;
         let request = PullPieceRequest {
             task: self.id,

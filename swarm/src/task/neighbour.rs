@@ -112,7 +112,10 @@ impl Neighbour {
     }
 
     /// What of `wanted` it offers, in order.
-    pub(super) fn offers<'a>(&'a self, wanted: &'a Bitmap) -> impl Iterator<Item = PieceIndex> + 'a {
+    pub(super) fn offers<'a>(
+        &'a self,
+        wanted: &'a Bitmap,
+    ) -> impl Iterator<Item = PieceIndex> + 'a {
         self.has.common(wanted)
     }
 
@@ -139,7 +142,9 @@ impl Neighbour {
 
     /// Whether it offers one of `pieces` that it is not asked for.
     pub(super) fn gives_any(&self, pieces: &[PieceIndex]) -> bool {
-        pieces.iter().any(|piece| self.has(*piece) && !self.asked(*piece))
+        pieces
+            .iter()
+            .any(|piece| self.has(*piece) && !self.asked(*piece))
     }
 
     /// Whether it offers one of `wanted`.
@@ -210,7 +215,12 @@ impl Neighbour {
 
     /// Since when nothing has come from it, if it owes something.
     pub(super) fn silent_since(&self) -> Option<Instant> {
-        let owed = self.requests.values().map(|request| request.since).chain(self.in_line).min();
+        let owed = self
+            .requests
+            .values()
+            .map(|request| request.since)
+            .chain(self.in_line)
+            .min();
         owed.map(|since| self.alive(since))
     }
 
@@ -227,7 +237,13 @@ impl Neighbour {
     /// Notes that it is asked for a piece; returns when its silence is to be judged.
     pub(super) fn ask(&mut self, piece: PieceIndex, bytes: u32, now: Instant) -> Instant {
         let transfer = Duration::from_millis(u64::from(bytes) * 1000 / RATE_MIN);
-        self.requests.insert(piece, Request { since: now, deadline: now + times::TIMEOUT + transfer });
+        self.requests.insert(
+            piece,
+            Request {
+                since: now,
+                deadline: now + times::TIMEOUT + transfer,
+            },
+        );
         now + self.silence
     }
 
@@ -243,7 +259,13 @@ impl Neighbour {
     }
 
     /// Notes that a request failed; tells whether it was still open.
-    pub(super) fn fail(&mut self, piece: PieceIndex, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) -> bool {
+    pub(super) fn fail(
+        &mut self,
+        piece: PieceIndex,
+        kind: Option<ErrorKind>,
+        now: Instant,
+        rng: &mut StdRng,
+    ) -> bool {
         let open = self.requests.remove(&piece).is_some();
         if open {
             self.leave_alone(kind, now, rng);
@@ -252,7 +274,12 @@ impl Neighbour {
     }
 
     /// Notes that it offers no turn; tells whether it was still asked for one.
-    pub(super) fn fail_turn(&mut self, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) -> bool {
+    pub(super) fn fail_turn(
+        &mut self,
+        kind: Option<ErrorKind>,
+        now: Instant,
+        rng: &mut StdRng,
+    ) -> bool {
         let open = self.leave_line();
         if open {
             self.leave_alone(kind, now, rng);
@@ -279,7 +306,8 @@ impl Neighbour {
 
     /// Whether nothing has come from it for so long that it offers no turn any more.
     pub(super) fn line_is_dead(&self, now: Instant) -> bool {
-        self.in_line.is_some_and(|since| now >= self.alive(since) + self.silence)
+        self.in_line
+            .is_some_and(|since| now >= self.alive(since) + self.silence)
     }
 
     /// The requests that are given up, and whether because the peer is silent.
@@ -293,8 +321,14 @@ impl Neighbour {
 
     pub(super) fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> + use<'_> {
         let silent = |since: Instant| self.alive(since) + self.silence;
-        let requests = self.requests.values().flat_map(move |request| [silent(request.since), request.deadline]);
-        requests.chain(self.paused_until).chain(self.in_line.map(silent)).filter(move |at| *at > now)
+        let requests = self
+            .requests
+            .values()
+            .flat_map(move |request| [silent(request.since), request.deadline]);
+        requests
+            .chain(self.paused_until)
+            .chain(self.in_line.map(silent))
+            .filter(move |at| *at > now)
     }
 
     fn pause(&self) -> Duration {

@@ -44,17 +44,27 @@ impl News {
 impl Task {
     /// Tells neighbours what has come, all at once when the task is complete.
     pub(super) fn tell_neighbours(&mut self, now: Instant) {
-        let due = self.news.due().is_some_and(|at| at <= now) || self.is_complete() && !self.news.is_empty();
+        let due = self.news.due().is_some_and(|at| at <= now)
+            || self.is_complete() && !self.news.is_empty();
         if !due {
             return;
         }
         let pieces = self.news.take();
         // Who has told that it holds them does not need to know.
-        let lacks = |neighbour: &Neighbour| neighbour.is_up() && pieces.iter().any(|piece| !neighbour.has(*piece));
-        let peers: Vec<NodeId> =
-            self.neighbours.iter().filter(|(_, neighbour)| lacks(neighbour)).map(|(peer, _)| *peer).collect();
+        let lacks = |neighbour: &Neighbour| {
+            neighbour.is_up() && pieces.iter().any(|piece| !neighbour.has(*piece))
+        };
+        let peers: Vec<NodeId> = self
+            .neighbours
+            .iter()
+            .filter(|(_, neighbour)| lacks(neighbour))
+            .map(|(peer, _)| *peer)
+            .collect();
         if !peers.is_empty() {
-            self.actions.push_back(Action::Have { peers, pieces: PieceRange::gather(pieces) });
+            self.actions.push_back(Action::Have {
+                peers,
+                pieces: PieceRange::gather(pieces),
+            });
         }
     }
 }

@@ -6,7 +6,9 @@ mod runs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use darter_tracker::{Bitmap, Lease, LeaseId, LeaseState, NodeId, Pause, PieceIndex, PieceRange, RegistryTag};
+use darter_tracker::{
+    Bitmap, Lease, LeaseId, LeaseState, NodeId, Pause, PieceIndex, PieceRange, RegistryTag,
+};
 
 use super::concurrency::Concurrency;
 use super::link::Renewal;
@@ -79,20 +81,35 @@ struct Run {
 impl Run {
     /// How long the registry may be silent.
     fn patience(&self) -> Duration {
-        if self.begun { times::TIMEOUT } else { FIRST_BYTE }
+        if self.begun {
+            times::TIMEOUT
+        } else {
+            FIRST_BYTE
+        }
     }
 
     /// Whether something that it has still to bring is wanted. One that brings the whole goes on while anything is.
     fn is_wanted(&self, unwanted: Option<&Bitmap>) -> bool {
-        let Some(unwanted) = unwanted else { return true };
+        let Some(unwanted) = unwanted else {
+            return true;
+        };
         let mut left = (self.next + self.credit..self.pieces.end()).map(PieceIndex);
-        if self.whole { !unwanted.is_full() } else { left.any(|piece| !unwanted.contains(piece)) }
+        if self.whole {
+            !unwanted.is_full()
+        } else {
+            left.any(|piece| !unwanted.contains(piece))
+        }
     }
 }
 
 impl Origin {
     /// Begins a run.
-    pub(super) fn start(&mut self, lease: Option<(NodeId, LeaseId)>, pieces: PieceRange, now: Instant) -> Vec<Action> {
+    pub(super) fn start(
+        &mut self,
+        lease: Option<(NodeId, LeaseId)>,
+        pieces: PieceRange,
+        now: Instant,
+    ) -> Vec<Action> {
         self.next_run += 1;
         let run = RunId(self.next_run);
         self.runs.insert(
@@ -117,7 +134,14 @@ impl Origin {
 
     /// Begins the one response that has all `pieces`. Its lease follows with [`Self::rebind`], if there is a home.
     pub(super) fn start_whole(&mut self, pieces: u32, now: Instant) -> Vec<Action> {
-        let actions = self.start(None, PieceRange { first: PieceIndex(0), count: pieces }, now);
+        let actions = self.start(
+            None,
+            PieceRange {
+                first: PieceIndex(0),
+                count: pieces,
+            },
+            now,
+        );
         if let Some(run) = self.runs.get_mut(&RunId(self.next_run)) {
             run.whole = true;
         }
@@ -143,7 +167,9 @@ impl Origin {
 
     /// Whether a registry works on its answer, to this node or to another.
     pub(super) fn waits_for_registry(&self, now: Instant) -> bool {
-        let elsewhere = self.works_elsewhere.is_some_and(|at| now.saturating_duration_since(at) < times::TIMEOUT);
+        let elsewhere = self
+            .works_elsewhere
+            .is_some_and(|at| now.saturating_duration_since(at) < times::TIMEOUT);
         elsewhere || self.runs.values().any(|run| run.works)
     }
 
@@ -154,8 +180,14 @@ impl Origin {
 
     /// Ends the runs of which nothing more is wanted, once what is on its way has come.
     fn end_unwanted(&mut self, unwanted: Option<&Bitmap>) -> Vec<Action> {
-        let over = |run: &Run| run.credit == 0 && run.next < run.pieces.end() && !run.is_wanted(unwanted);
-        let over: Vec<RunId> = self.runs.iter().filter(|(_, run)| over(run)).map(|(id, _)| *id).collect();
+        let over =
+            |run: &Run| run.credit == 0 && run.next < run.pieces.end() && !run.is_wanted(unwanted);
+        let over: Vec<RunId> = self
+            .runs
+            .iter()
+            .filter(|(_, run)| over(run))
+            .map(|(id, _)| *id)
+            .collect();
         for run in &over {
             let lease = self.runs.remove(run).and_then(|run| run.lease);
             self.owe(lease, None);
@@ -165,7 +197,10 @@ impl Origin {
 
     /// Nothing is fetched yet; this is `held` from before.
     pub(super) fn new(held: &Bitmap) -> Self {
-        Self { unshared: held.iter().collect(), ..Self::default() }
+        Self {
+            unshared: held.iter().collect(),
+            ..Self::default()
+        }
     }
 
     pub(super) fn delivered(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
@@ -188,7 +223,9 @@ impl Origin {
     }
 
     pub(super) fn failed(&mut self, run: RunId, failure: OriginFailure, now: Instant) {
-        let Some(state) = self.runs.remove(&run) else { return };
+        let Some(state) = self.runs.remove(&run) else {
+            return;
+        };
         if failure == OriginFailure::WholeOnly {
             // Its lease ends when the home is asked for the whole.
             self.whole_only = true;
@@ -204,7 +241,9 @@ impl Origin {
         match failure {
             OriginFailure::Refused => self.refused = true,
             OriginFailure::Busy(pause) => self.not_before = Some(now + pause.max(backoff)),
-            OriginFailure::Transient | OriginFailure::WholeOnly => self.not_before = Some(now + backoff),
+            OriginFailure::Transient | OriginFailure::WholeOnly => {
+                self.not_before = Some(now + backoff)
+            }
         }
     }
 
@@ -230,9 +269,15 @@ impl Origin {
 
     /// What open runs have still to bring.
     pub(super) fn under_way(&self) -> Vec<PieceRange> {
-        let left =
-            |run: &Run| PieceRange { first: PieceIndex(run.next), count: run.pieces.end().saturating_sub(run.next) };
-        self.runs.values().map(left).filter(|left| left.count > 0).collect()
+        let left = |run: &Run| PieceRange {
+            first: PieceIndex(run.next),
+            count: run.pieces.end().saturating_sub(run.next),
+        };
+        self.runs
+            .values()
+            .map(left)
+            .filter(|left| left.count > 0)
+            .collect()
     }
 
     /// A home has taken over: runs go on under its `leases`, and end where those end. Others stop, and a lease for a run that has
@@ -282,7 +327,9 @@ impl Origin {
 
     /// Whether a run that is open will bring `piece`.
     pub(super) fn covers(&self, piece: PieceIndex) -> bool {
-        self.runs.values().any(|run| run.pieces.contains(piece) && piece.0 >= run.next)
+        self.runs
+            .values()
+            .any(|run| run.pieces.contains(piece) && piece.0 >= run.next)
     }
 
     /// Whether the registry may be asked for another run. While the last pieces of one are on their way the next may
@@ -298,12 +345,17 @@ impl Origin {
 
     /// Whether neighbours take each fetched piece `within` this time.
     pub(super) fn keeps_up(&self, within: Duration, now: Instant) -> bool {
-        self.unpassed.values().all(|since| now.saturating_duration_since(*since) < within)
+        self.unpassed
+            .values()
+            .all(|since| now.saturating_duration_since(*since) < within)
     }
 
     /// Runs of which there is more to ask for.
     pub(super) fn open(&self) -> usize {
-        self.runs.values().filter(|run| run.next + run.credit < run.pieces.end()).count()
+        self.runs
+            .values()
+            .filter(|run| run.next + run.credit < run.pieces.end())
+            .count()
     }
 
     /// Whether something was fetched that no neighbour has taken yet.
@@ -323,24 +375,39 @@ impl Origin {
 
     /// The pieces that open runs will bring.
     pub(super) fn covered(&self) -> impl Iterator<Item = PieceIndex> + '_ {
-        self.runs.values().flat_map(|run| (run.next..run.pieces.end()).map(PieceIndex))
+        self.runs
+            .values()
+            .flat_map(|run| (run.next..run.pieces.end()).map(PieceIndex))
     }
 
     /// Whether the registry may be asked at all. A node may have one run beside those that it reads: the next is asked for while the last
     /// pieces of one come, and a reader may need something at once.
     pub(super) fn may_ask(&self, now: Instant) -> bool {
-        !self.refused && self.runs.len() <= self.concurrency.runs() && self.not_before.is_none_or(|at| now >= at)
+        !self.refused
+            && self.runs.len() <= self.concurrency.runs()
+            && self.not_before.is_none_or(|at| now >= at)
     }
 
     /// What became of a lease. The run that had it may have another by now, as a home that was left and is back gives a new one;
     /// what is said of the former one says nothing about it.
-    pub(super) fn lease_state(&mut self, lease: (NodeId, LeaseId), state: LeaseState) -> Option<Action> {
+    pub(super) fn lease_state(
+        &mut self,
+        lease: (NodeId, LeaseId),
+        state: LeaseState,
+    ) -> Option<Action> {
         if state != LeaseState::Over {
             return None;
         }
-        let run = self.runs.iter().find(|(_, run)| run.lease == Some(lease)).map(|(id, _)| *id)?;
+        let run = self
+            .runs
+            .iter()
+            .find(|(_, run)| run.lease == Some(lease))
+            .map(|(id, _)| *id)?;
         // A run whose last piece has arrived is over anyway.
-        let unfinished = self.runs.remove(&run).is_some_and(|run| run.next < run.pieces.end());
+        let unfinished = self
+            .runs
+            .remove(&run)
+            .is_some_and(|run| run.next < run.pieces.end());
         if unfinished {
             tracing::debug!(home = %lease.0, ?run, "a run is stopped, since its lease is over");
         }
@@ -358,7 +425,11 @@ impl Origin {
 
     fn owe(&mut self, lease: Option<(NodeId, LeaseId)>, paused_until: Option<Instant>) {
         if let Some((home, lease)) = lease {
-            self.owed.push_back(Owed { home, lease, paused_until });
+            self.owed.push_back(Owed {
+                home,
+                lease,
+                paused_until,
+            });
         }
     }
 
@@ -366,23 +437,47 @@ impl Origin {
     pub(super) fn renewal(&mut self, home: NodeId, now: Instant) -> Option<Renewal> {
         // Leases of a former home are moot.
         self.owed.retain(|owed| owed.home == home);
-        if let Some(Owed { lease, paused_until, .. }) = self.owed.pop_front() {
-            let left = paused_until.map(|until| until.saturating_duration_since(now)).filter(|left| !left.is_zero());
+        if let Some(Owed {
+            lease,
+            paused_until,
+            ..
+        }) = self.owed.pop_front()
+        {
+            let left = paused_until
+                .map(|until| until.saturating_duration_since(now))
+                .filter(|left| !left.is_zero());
             // Which registry it is, whoever carries the report out knows.
-            let pause = left.map(|left| Pause { registry: RegistryTag::default(), left });
-            return Some(Renewal { lease: Some(lease), release: true, pause });
+            let pause = left.map(|left| Pause {
+                registry: RegistryTag::default(),
+                left,
+            });
+            return Some(Renewal {
+                lease: Some(lease),
+                release: true,
+                pause,
+            });
         }
         for state in self.runs.values_mut() {
-            let Some((to, lease)) = state.lease else { continue };
-            let alive = now.saturating_duration_since(state.alive) < times::SIGN_OF_LIFE * 2 || !state.begun;
+            let Some((to, lease)) = state.lease else {
+                continue;
+            };
+            let alive = now.saturating_duration_since(state.alive) < times::SIGN_OF_LIFE * 2
+                || !state.begun;
             let due = now.saturating_duration_since(state.reported) >= times::SIGN_OF_LIFE;
             if to == home && (state.fresh || due) {
                 // A registry that pauses costs the lease in time; what still speaks for the fetcher is that it says something.
                 let lease = Some(lease).filter(|_| state.fresh || alive);
                 (state.fresh, state.reported) = (false, now);
                 // So long others leave the registry alone, unless it is said again.
-                let pause = state.works.then(|| Pause { registry: RegistryTag::default(), left: times::PAUSE });
-                return Some(Renewal { lease, release: false, pause });
+                let pause = state.works.then(|| Pause {
+                    registry: RegistryTag::default(),
+                    left: times::PAUSE,
+                });
+                return Some(Renewal {
+                    lease,
+                    release: false,
+                    pause,
+                });
             }
         }
         None
@@ -394,14 +489,23 @@ impl Origin {
             let renew = run.lease.map(|_| run.reported + times::SIGN_OF_LIFE);
             [renew, (run.credit > 0).then(|| run.alive + run.patience())]
         });
-        let passed = self.unpassed.values().min().map(|since| *since + times::GONE);
-        runs.chain([passed, self.not_before]).flatten().filter(move |at| *at > now)
+        let passed = self
+            .unpassed
+            .values()
+            .min()
+            .map(|since| *since + times::GONE);
+        runs.chain([passed, self.not_before])
+            .flatten()
+            .filter(move |at| *at > now)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::disallowed_methods, reason = "a test needs some instant to start at")]
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "a test needs some instant to start at"
+    )]
 
     use super::*;
 
@@ -411,7 +515,14 @@ mod tests {
         (3..7).for_each(|piece| origin.delivered(RunId(1), PieceIndex(piece), now));
         origin.passed_on(PieceIndex(4));
         origin.shared(PieceIndex(6));
-        assert_eq!(origin.unshared.iter().map(|piece| piece.0).collect::<Vec<_>>(), [3, 5]);
+        assert_eq!(
+            origin
+                .unshared
+                .iter()
+                .map(|piece| piece.0)
+                .collect::<Vec<_>>(),
+            [3, 5]
+        );
     }
 
     #[test]

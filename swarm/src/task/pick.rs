@@ -67,7 +67,9 @@ impl Task {
 
     /// A peer offers no turn. `kind` is `None` if it merely has too many others.
     pub fn handle_turn_failed(&mut self, peer: NodeId, kind: Option<ErrorKind>, now: Instant) {
-        let Some(neighbour) = self.neighbours.get_mut(&peer) else { return };
+        let Some(neighbour) = self.neighbours.get_mut(&peer) else {
+            return;
+        };
         if !neighbour.fail_turn(kind, now, &mut self.rng) {
             return;
         }
@@ -84,15 +86,30 @@ impl Task {
     /// Gives up what is past its deadline. A node that is late itself gives it up without blaming anybody.
     pub(super) fn expire_requests(&mut self, now: Instant) {
         let mut overdue: Vec<(NodeId, Option<PieceIndex>, bool)> = Vec::new();
-        for (peer, neighbour) in self.neighbours.iter().filter(|(_, neighbour)| !neighbour.owes_nothing()) {
-            overdue.extend(neighbour.overdue(now).into_iter().map(|(piece, silent)| (*peer, Some(piece), silent)));
+        for (peer, neighbour) in self
+            .neighbours
+            .iter()
+            .filter(|(_, neighbour)| !neighbour.owes_nothing())
+        {
+            overdue.extend(
+                neighbour
+                    .overdue(now)
+                    .into_iter()
+                    .map(|(piece, silent)| (*peer, Some(piece), silent)),
+            );
             if neighbour.line_is_dead(now) {
                 overdue.push((*peer, None, true));
             }
         }
         for (peer, piece, silent) in overdue {
-            let kind = self.may_judge(now).then_some(if silent { ErrorKind::Silent } else { ErrorKind::Unreachable });
-            let Some(neighbour) = self.neighbours.get_mut(&peer) else { continue };
+            let kind = self.may_judge(now).then_some(if silent {
+                ErrorKind::Silent
+            } else {
+                ErrorKind::Unreachable
+            });
+            let Some(neighbour) = self.neighbours.get_mut(&peer) else {
+                continue;
+            };
             let last = neighbour.silent_since().filter(|_| silent);
             match piece {
                 Some(piece) => {
@@ -124,7 +141,10 @@ impl Task {
             return;
         }
         let ask = if self.is_starved() {
-            self.in_order_of_need(now).into_iter().take(unanswered).collect()
+            self.in_order_of_need(now)
+                .into_iter()
+                .take(unanswered)
+                .collect()
         } else {
             self.askable(&self.wanted(), now)
         };
@@ -143,11 +163,23 @@ impl Task {
     /// Those who may be asked for a turn: who can give what a reader waits for, then the others, at random.
     fn in_order_of_need(&mut self, now: Instant) -> Vec<NodeId> {
         let wanted = self.wanted();
-        let due = |waiting: &&Waiting| now.saturating_duration_since(waiting.since) >= self.tuning.reader_patience;
-        let awaited = self.readers.waiting.values().filter(due).map(|waiting| waiting.piece);
+        let due = |waiting: &&Waiting| {
+            now.saturating_duration_since(waiting.since) >= self.tuning.reader_patience
+        };
+        let awaited = self
+            .readers
+            .waiting
+            .values()
+            .filter(due)
+            .map(|waiting| waiting.piece);
         let awaited: Vec<PieceIndex> = awaited.filter(|piece| wanted.contains(*piece)).collect();
-        let gives = |peer: &NodeId| self.neighbours.get(peer).is_some_and(|peer| peer.gives_any(&awaited));
-        let (mut order, mut others): (Vec<_>, Vec<_>) = self.askable(&wanted, now).into_iter().partition(gives);
+        let gives = |peer: &NodeId| {
+            self.neighbours
+                .get(peer)
+                .is_some_and(|peer| peer.gives_any(&awaited))
+        };
+        let (mut order, mut others): (Vec<_>, Vec<_>) =
+            self.askable(&wanted, now).into_iter().partition(gives);
         order.shuffle(&mut self.rng);
         others.shuffle(&mut self.rng);
         order.append(&mut others);
@@ -160,7 +192,11 @@ impl Task {
             return Vec::new();
         }
         let useful = |neighbour: &Neighbour| neighbour.ready(now) && neighbour.offers_any(wanted);
-        self.neighbours.iter().filter(|(_, neighbour)| useful(neighbour)).map(|(peer, _)| *peer).collect()
+        self.neighbours
+            .iter()
+            .filter(|(_, neighbour)| useful(neighbour))
+            .map(|(peer, _)| *peer)
+            .collect()
     }
 
     /// Asks one neighbour for a turn, if it offers something that is wanted.
@@ -168,22 +204,34 @@ impl Task {
         if self.readers.background && self.in_flight() >= PIPELINE {
             return;
         }
-        let useful = |neighbour: &Neighbour| neighbour.ready(now) && neighbour.offers_any(&self.wanted());
-        if !self.is_complete() && !self.is_starved() && self.neighbours.get(&peer).is_some_and(useful) {
+        let useful =
+            |neighbour: &Neighbour| neighbour.ready(now) && neighbour.offers_any(&self.wanted());
+        if !self.is_complete()
+            && !self.is_starved()
+            && self.neighbours.get(&peer).is_some_and(useful)
+        {
             self.ask(peer, now);
         }
     }
 
     /// Asks a neighbour for a turn.
     pub(super) fn ask(&mut self, peer: NodeId, now: Instant) {
-        let Some(neighbour) = self.neighbours.get_mut(&peer) else { return };
+        let Some(neighbour) = self.neighbours.get_mut(&peer) else {
+            return;
+        };
         let judged = neighbour.line_up(now);
         self.alarm.sooner(judged);
         self.actions.push_back(Action::Ask { peer });
     }
 
     /// The piece that is best to have now, noted as asked of `peer`.
-    fn use_turn(&mut self, peer: NodeId, named: Option<PieceIndex>, room: bool, now: Instant) -> Option<PieceIndex> {
+    fn use_turn(
+        &mut self,
+        peer: NodeId,
+        named: Option<PieceIndex>,
+        room: bool,
+        now: Instant,
+    ) -> Option<PieceIndex> {
         if !room {
             self.questions.starved = true;
             return None;
@@ -192,7 +240,10 @@ impl Task {
             return None;
         }
         let piece = self.choose(peer, named, now)?;
-        let judged = self.neighbours.get_mut(&peer)?.ask(piece, self.geometry.piece_length(piece), now);
+        let judged =
+            self.neighbours
+                .get_mut(&peer)?
+                .ask(piece, self.geometry.piece_length(piece), now);
         self.pieces.asked(piece);
         self.alarm.sooner(judged);
         Some(piece)
@@ -200,18 +251,29 @@ impl Task {
 
     /// Pieces that neighbours were asked for.
     fn in_flight(&self) -> usize {
-        self.neighbours.values().map(|neighbour| neighbour.requested().count()).sum()
+        self.neighbours
+            .values()
+            .map(|neighbour| neighbour.requested().count())
+            .sum()
     }
 
     /// The piece to take from `peer`, if it has one that is wanted.
-    fn choose(&mut self, peer: NodeId, named: Option<PieceIndex>, now: Instant) -> Option<PieceIndex> {
+    fn choose(
+        &mut self,
+        peer: NodeId,
+        named: Option<PieceIndex>,
+        now: Instant,
+    ) -> Option<PieceIndex> {
         let wanted = self.wanted().into_owned();
         let neighbour = self.neighbours.get(&peer)?;
-        let only_there =
-            |piece: &PieceIndex| wanted.contains(*piece) && neighbour.has(*piece) && self.pieces.offers(*piece) == 1;
+        let only_there = |piece: &PieceIndex| {
+            wanted.contains(*piece) && neighbour.has(*piece) && self.pieces.offers(*piece) == 1
+        };
         let named = named.filter(only_there);
         // Nobody can begin to read without the first piece; when it comes its holder has nothing else yet.
-        let awaited = self.awaited(peer, &wanted, now).filter(|piece| named.is_none() || piece.0 == 0);
+        let awaited = self
+            .awaited(peer, &wanted, now)
+            .filter(|piece| named.is_none() || piece.0 == 0);
         awaited.or(named).or_else(|| self.rarest(peer, &wanted))
     }
 
@@ -232,28 +294,55 @@ impl Task {
 
     /// A piece that was asked of a peer, and that it does not give, is wanted again unless another was asked as well.
     pub(super) fn want_again(&mut self, piece: PieceIndex) {
-        if !self.neighbours.values().any(|neighbour| neighbour.asked(piece)) {
+        if !self
+            .neighbours
+            .values()
+            .any(|neighbour| neighbour.asked(piece))
+        {
             self.pieces.given_up(piece);
         }
     }
 
     /// Whether a piece is on its way, from the registry or from a peer.
     pub(super) fn coming(&self, piece: PieceIndex) -> bool {
-        self.origin.covers(piece) || self.neighbours.values().any(|neighbour| neighbour.asked(piece))
+        self.origin.covers(piece)
+            || self
+                .neighbours
+                .values()
+                .any(|neighbour| neighbour.asked(piece))
     }
 
     /// What a reader has waited for long enough.
     fn awaited(&self, peer: NodeId, wanted: &Bitmap, now: Instant) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get(&peer)?;
-        let due = |waiting: &&Waiting| now.saturating_duration_since(waiting.since) >= self.tuning.reader_patience;
-        let waiting = self.readers.waiting.values().filter(due).map(|waiting| waiting.piece);
-        waiting.filter(|piece| wanted.contains(*piece) && neighbour.has(*piece)).min()
+        let due = |waiting: &&Waiting| {
+            now.saturating_duration_since(waiting.since) >= self.tuning.reader_patience
+        };
+        let waiting = self
+            .readers
+            .waiting
+            .values()
+            .filter(due)
+            .map(|waiting| waiting.piece);
+        waiting
+            .filter(|piece| wanted.contains(*piece) && neighbour.has(*piece))
+            .min()
     }
 
     fn rarest(&mut self, peer: NodeId, wanted: &Bitmap) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get(&peer)?;
-        let all = self.neighbours.values().filter(|neighbour| neighbour.is_up()).count() as u32;
-        let read = self.readers.waiting.values().map(|waiting| waiting.piece.0).min().unwrap_or_default();
+        let all = self
+            .neighbours
+            .values()
+            .filter(|neighbour| neighbour.is_up())
+            .count() as u32;
+        let read = self
+            .readers
+            .waiting
+            .values()
+            .map(|waiting| waiting.piece.0)
+            .min()
+            .unwrap_or_default();
         let mut best: Option<(u32, u32, PieceIndex)> = None;
         for piece in neighbour.offers(wanted) {
             let holders = self.pieces.offers(piece);
@@ -261,7 +350,11 @@ impl Task {
                 continue;
             }
             // What all have nobody waits to get from here: then it comes as it is read.
-            let order = if holders >= all { piece.0.wrapping_sub(read) } else { self.rng.random() };
+            let order = if holders >= all {
+                piece.0.wrapping_sub(read)
+            } else {
+                self.rng.random()
+            };
             if best.is_none_or(|(fewest, lowest, _)| (holders, order) < (fewest, lowest)) {
                 best = Some((holders, order, piece));
             }

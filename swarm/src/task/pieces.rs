@@ -25,7 +25,12 @@ impl Pieces {
     pub(super) fn new(held: Bitmap) -> Self {
         let mut unasked = Bitmap::full(held.pieces());
         unasked.remove_all(&held);
-        Self { unasked, unwanted: None, offers: vec![0; held.pieces() as usize], held }
+        Self {
+            unasked,
+            unwanted: None,
+            offers: vec![0; held.pieces() as usize],
+            held,
+        }
     }
 
     pub(super) fn held(&self) -> &Bitmap {
@@ -70,7 +75,10 @@ impl Pieces {
 
     /// How many neighbours offer a piece.
     pub(super) fn offers(&self, piece: PieceIndex) -> u32 {
-        self.offers.get(piece.0 as usize).copied().unwrap_or_default()
+        self.offers
+            .get(piece.0 as usize)
+            .copied()
+            .unwrap_or_default()
     }
 }
 
@@ -109,12 +117,18 @@ impl Task {
 
     /// Whether a reader wants `piece`, or the whole.
     pub(super) fn wants(&self, piece: PieceIndex) -> bool {
-        self.pieces.unwanted.as_ref().is_none_or(|unwanted| !unwanted.contains(piece))
+        self.pieces
+            .unwanted
+            .as_ref()
+            .is_none_or(|unwanted| !unwanted.contains(piece))
     }
 
     /// The first part of a run from the wire that this blob has, and that is wanted.
     pub(super) fn useful(&self, run: PieceRange) -> Option<PieceRange> {
-        let mut pieces = self.existing(run)?.iter().skip_while(|piece| !self.wants(*piece));
+        let mut pieces = self
+            .existing(run)?
+            .iter()
+            .skip_while(|piece| !self.wants(*piece));
         let first = pieces.next()?;
         let count = 1 + pieces.take_while(|piece| self.wants(*piece)).count() as u32;
         Some(PieceRange { first, count })

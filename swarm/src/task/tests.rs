@@ -27,10 +27,22 @@ fn a_cold_pull_costs_the_registry_one_copy() {
         net.run();
         assert_eq!(net.fetched(), 200, "seed {seed}: every piece once");
         assert_eq!(net.fallbacks, 0, "seed {seed}");
-        assert!(net.requests <= 8 + 4, "seed {seed}: {} requests", net.requests);
+        assert!(
+            net.requests <= 8 + 4,
+            "seed {seed}: {} requests",
+            net.requests
+        );
         // One node alone takes 600 ms; the last of many shall not take much longer.
-        let last = net.nodes.iter().filter_map(|node| node.done_at).max().unwrap();
-        assert!(last < Duration::from_millis(1200), "seed {seed}: {count} nodes took {last:?}");
+        let last = net
+            .nodes
+            .iter()
+            .filter_map(|node| node.done_at)
+            .max()
+            .unwrap();
+        assert!(
+            last < Duration::from_millis(1200),
+            "seed {seed}: {count} nodes took {last:?}"
+        );
     }
 }
 
@@ -39,7 +51,11 @@ fn one_node_alone_reads_without_a_pause() {
     let mut net = Net::new(1, 200, 3);
     net.run();
     assert_eq!((net.fetched(), net.requests, net.fallbacks), (200, 4, 0));
-    assert!(net.nodes[0].done_at.unwrap() < ORIGIN * 210 + Duration::from_millis(20), "{:?}", net.nodes[0].done_at);
+    assert!(
+        net.nodes[0].done_at.unwrap() < ORIGIN * 210 + Duration::from_millis(20),
+        "{:?}",
+        net.nodes[0].done_at
+    );
 }
 
 #[test]
@@ -51,7 +67,11 @@ fn the_rest_finish_when_any_node_dies() {
         net.push(at, victim, net::Event::Kill);
         net.run();
         // What only the dead one held or had leased is fetched again, nothing else.
-        assert!(net.fetched() <= 200 + 70, "seed {seed}: {} pieces", net.fetched());
+        assert!(
+            net.fetched() <= 200 + 70,
+            "seed {seed}: {} pieces",
+            net.fetched()
+        );
     }
 }
 
@@ -63,9 +83,18 @@ fn a_home_that_freezes_is_left_and_readers_do_not_wait_for_it() {
         net.push(Duration::ZERO, home, net::Event::Freeze(true));
         net.nodes[home].done_at = Some(Duration::ZERO);
         net.run();
-        let last = net.nodes.iter().filter_map(|node| node.done_at).max().unwrap();
+        let last = net
+            .nodes
+            .iter()
+            .filter_map(|node| node.done_at)
+            .max()
+            .unwrap();
         assert!(last < Duration::from_secs(6), "seed {seed}: {last:?}");
-        assert!(net.fetched() <= 200, "seed {seed}: {} pieces of 100", net.fetched());
+        assert!(
+            net.fetched() <= 200,
+            "seed {seed}: {} pieces of 100",
+            net.fetched()
+        );
     }
 }
 
@@ -97,12 +126,19 @@ fn a_node_that_leaves_is_nobodys_source() {
     let gone = net.nodes[0].id;
     let id = net.id;
     for node in 0..3 {
-        net.nodes[node].core.home().service_down(gone, ServiceDownRequest { task: id });
+        net.nodes[node]
+            .core
+            .home()
+            .service_down(gone, ServiceDownRequest { task: id });
     }
     let at = net.index(net.homes(1)[0]);
     let now = net.now;
     let request = darter_tracker::RegisterRequest::new(id, Some(net.geometry), None);
-    let response = net.nodes[at].core.home().register(NodeId::from_bytes([77; 16]), request, now).unwrap();
+    let response = net.nodes[at]
+        .core
+        .home()
+        .register(NodeId::from_bytes([77; 16]), request, now)
+        .unwrap();
     assert!(!response.neighbours.contains(&gone));
 }
 
@@ -112,8 +148,17 @@ fn lost_news_between_neighbours_stops_nobody() {
         let mut net = Net::new([2, 5, 16][seed as usize % 3], 100, seed);
         net.loses_news = true;
         net.run();
-        assert_eq!(net.fetched(), 100, "seed {seed}: the home names who has what nobody was told of");
-        let last = net.nodes.iter().filter_map(|node| node.done_at).max().unwrap();
+        assert_eq!(
+            net.fetched(),
+            100,
+            "seed {seed}: the home names who has what nobody was told of"
+        );
+        let last = net
+            .nodes
+            .iter()
+            .filter_map(|node| node.done_at)
+            .max()
+            .unwrap();
         assert!(last < Duration::from_secs(3), "seed {seed}: {last:?}");
     }
 }
@@ -126,7 +171,12 @@ fn who_has_dropped_a_blob_that_homes_believe_in_stops_nobody() {
         net.nodes[4].done_at = Some(Duration::ZERO);
         net.nodes[4].absent = true;
         net.run();
-        let last = net.nodes.iter().filter_map(|node| node.done_at).max().unwrap();
+        let last = net
+            .nodes
+            .iter()
+            .filter_map(|node| node.done_at)
+            .max()
+            .unwrap();
         assert!(last < Duration::from_secs(3), "seed {seed}: {last:?}");
         assert_eq!(net.fetched(), 100, "seed {seed}");
     }

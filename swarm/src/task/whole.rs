@@ -23,7 +23,11 @@ impl Task {
     /// Begins the response if the home has lent it. Without a lease somebody else reads it.
     pub(super) fn begin_whole(&mut self, leases: &[Lease], now: Instant) {
         let claimed = std::mem::take(&mut self.origin.claims_whole);
-        if claimed && leases.iter().any(|lease| lease.pieces.first == PieceIndex(0)) {
+        if claimed
+            && leases
+                .iter()
+                .any(|lease| lease.pieces.first == PieceIndex(0))
+        {
             let actions = self.origin.start_whole(self.geometry.pieces(), now);
             self.actions.extend(actions);
         }
@@ -31,8 +35,15 @@ impl Task {
 
     /// What a home is told of the runs that are open.
     pub(super) fn runs_to_tell(&self) -> Vec<PieceRange> {
-        let all = PieceRange { first: PieceIndex(0), count: self.geometry.pieces() };
-        let mut runs = if self.origin.claims_whole { vec![all] } else { self.origin.under_way() };
+        let all = PieceRange {
+            first: PieceIndex(0),
+            count: self.geometry.pieces(),
+        };
+        let mut runs = if self.origin.claims_whole {
+            vec![all]
+        } else {
+            self.origin.under_way()
+        };
         if self.origin.claims_whole || self.origin.reads_whole() {
             Mark::Whole.put(&mut runs);
         }

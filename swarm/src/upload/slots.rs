@@ -51,7 +51,17 @@ impl Slots {
     }
 
     fn between(least: usize, most: usize) -> Self {
-        Self { least, most, allowed: most, old: 0, left: Vec::new(), kept: 0, patience: 1, more: false, before: None }
+        Self {
+            least,
+            most,
+            allowed: most,
+            old: 0,
+            left: Vec::new(),
+            kept: 0,
+            patience: 1,
+            more: false,
+            before: None,
+        }
     }
 
     /// The most that there ever are.
@@ -84,7 +94,9 @@ impl Slots {
                 .left
                 .iter()
                 .take(SAMPLES - 1)
-                .fold((Duration::ZERO, 0), |(time, sum), (took, bytes)| (time + *took, sum + u64::from(*bytes)));
+                .fold((Duration::ZERO, 0), |(time, sum), (took, bytes)| {
+                    (time + *took, sum + u64::from(*bytes))
+                });
             self.left.clear();
             // What leaves while all slots are in use. While some are not it is less, and there is no harm in that.
             let gives = self.allowed as f64 * bytes as f64 / took.as_secs_f64().max(f64::EPSILON);
@@ -118,8 +130,14 @@ impl Slots {
         if fit * 2 <= self.allowed && !self.more {
             return self.set(fit, share);
         }
-        let fewer = share < SHARE_MIN && self.allowed > self.least && (!self.more || self.allowed == self.most);
-        let other = if fewer { (self.allowed / 2).max(self.least) } else { self.allowed + 1 };
+        let fewer = share < SHARE_MIN
+            && self.allowed > self.least
+            && (!self.more || self.allowed == self.most);
+        let other = if fewer {
+            (self.allowed / 2).max(self.least)
+        } else {
+            self.allowed + 1
+        };
         if other <= self.most {
             self.before = Some((self.allowed, gives));
             self.set(other, share);
@@ -127,7 +145,12 @@ impl Slots {
     }
 
     fn set(&mut self, allowed: usize, share: f64) {
-        tracing::debug!(slots = allowed, before = self.allowed, share, "another number of pieces leaves at a time");
+        tracing::debug!(
+            slots = allowed,
+            before = self.allowed,
+            share,
+            "another number of pieces leaves at a time"
+        );
         self.allowed = allowed;
         self.kept = 0;
     }
@@ -159,18 +182,35 @@ mod tests {
     fn who_gives_about_as_much_as_he_gets_uses_all_slots() {
         for share in [0.9, 1.0, 3.0] {
             let mut slots = Slots::new(&Tuning::DEFAULT);
-            assert_eq!(give(&mut slots, 500, 40.0 * share, 15.0, 40.0), [Tuning::DEFAULT.uploads; 500], "{share}");
+            assert_eq!(
+                give(&mut slots, 500, 40.0 * share, 15.0, 40.0),
+                [Tuning::DEFAULT.uploads; 500],
+                "{share}"
+            );
         }
     }
 
     #[test]
     fn a_slow_way_out_is_left_to_few_pieces_at_a_time() {
         // Also where so little comes for it that the node gives more than half as much.
-        for (out, gets, least) in [(10.0, 40.0, 1), (10.0, 15.0, 1), (20.0, 40.0, 2), (1.0, 40.0, 1)] {
+        for (out, gets, least) in [
+            (10.0, 40.0, 1),
+            (10.0, 15.0, 1),
+            (20.0, 40.0, 2),
+            (1.0, 40.0, 1),
+        ] {
             let mut slots = Slots::new(&Tuning::DEFAULT);
             let numbers = give(&mut slots, 1000, out, 15.0, gets);
-            let count = |number| numbers[50..].iter().filter(|other| **other == number).count();
-            assert!(count(least) * 10 >= (numbers.len() - 50) * 8, "{out}: others are tried rarely: {numbers:?}");
+            let count = |number| {
+                numbers[50..]
+                    .iter()
+                    .filter(|other| **other == number)
+                    .count()
+            };
+            assert!(
+                count(least) * 10 >= (numbers.len() - 50) * 8,
+                "{out}: others are tried rarely: {numbers:?}"
+            );
         }
     }
 
@@ -178,8 +218,14 @@ mod tests {
     fn where_receivers_are_slow_all_slots_are_used() {
         let mut slots = Slots::new(&Tuning::DEFAULT);
         let numbers = give(&mut slots, 1000, 100.0, 5.0, 40.0);
-        let all = numbers.iter().filter(|number| **number == Tuning::DEFAULT.uploads).count();
-        assert!(all * 10 >= numbers.len() * 8, "fewer are tried rarely: {numbers:?}");
+        let all = numbers
+            .iter()
+            .filter(|number| **number == Tuning::DEFAULT.uploads)
+            .count();
+        assert!(
+            all * 10 >= numbers.len() * 8,
+            "fewer are tried rarely: {numbers:?}"
+        );
     }
 
     #[test]
@@ -197,12 +243,21 @@ mod tests {
         let gets = Some(u64::from(PIECE) * 40);
         for number in 0..200 {
             let took = if number % SAMPLES == 0 { 1000 } else { 100 };
-            slots.gave(PIECE, Duration::from_millis(took), Tuning::DEFAULT.uploads, gets);
+            slots.gave(
+                PIECE,
+                Duration::from_millis(took),
+                Tuning::DEFAULT.uploads,
+                gets,
+            );
             assert_eq!(slots.allowed(), Tuning::DEFAULT.uploads);
         }
         give(&mut slots, 100, 10.0, 15.0, 40.0);
         assert!(slots.allowed() < Tuning::DEFAULT.uploads);
         slots.gave(PIECE, Duration::from_secs(1), 1, None);
-        assert_eq!(slots.allowed(), Tuning::DEFAULT.uploads, "who gets nothing has no measure");
+        assert_eq!(
+            slots.allowed(),
+            Tuning::DEFAULT.uploads,
+            "who gets nothing has no measure"
+        );
     }
 }

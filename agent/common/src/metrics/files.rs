@@ -45,14 +45,27 @@ struct FailureLabel {
 impl Files {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let files = Self {
-            asked: plain(registry, "files", "Files that darter get and dfget asked for"),
-            failed: plain(registry, "files_failed", "Those of them that were not sent to their end"),
+            asked: plain(
+                registry,
+                "files",
+                "Files that darter get and dfget asked for",
+            ),
+            failed: plain(
+                registry,
+                "files_failed",
+                "Those of them that were not sent to their end",
+            ),
             bytes: bytes(registry, "files_sent", "Bytes sent of them"),
             seconds: Histogram::new(SECONDS),
         };
         let help = "How long files took that were sent to their end";
         registry.register_with_unit("file_duration", help, Unit::Seconds, files.seconds.clone());
-        for reason in [FileFailure::Refused, FileFailure::Source, FileFailure::Cut, FileFailure::Left] {
+        for reason in [
+            FileFailure::Refused,
+            FileFailure::Source,
+            FileFailure::Cut,
+            FileFailure::Left,
+        ] {
             drop(files.failed.get_or_create(&FailureLabel { reason }));
         }
         files

@@ -32,8 +32,13 @@ pub enum FallbackReason {
 }
 
 impl FallbackReason {
-    pub(super) const ALL: [Self; 5] =
-        [Self::HomeSilent, Self::PeersSlow, Self::Isolated, Self::Poisoned, Self::NoCache];
+    pub(super) const ALL: [Self; 5] = [
+        Self::HomeSilent,
+        Self::PeersSlow,
+        Self::Isolated,
+        Self::Poisoned,
+        Self::NoCache,
+    ];
 }
 
 /// Why a stream that was meant for TCP went over QUIC.

@@ -43,12 +43,18 @@ impl Miss {
     /// Whether the client got it all the same.
     #[must_use]
     pub fn is_passed(self) -> bool {
-        !matches!(self, Self::Failed | Self::Denied | Self::Refused | Self::Distrusted)
+        !matches!(
+            self,
+            Self::Failed | Self::Denied | Self::Refused | Self::Distrusted
+        )
     }
 
     /// Whether somebody has to mend something. Errors of a source are for the client, which gets them.
     fn is_amiss(self) -> bool {
-        matches!(self, Self::Unruled | Self::Uncached | Self::Failed | Self::Refused | Self::Distrusted)
+        matches!(
+            self,
+            Self::Unruled | Self::Uncached | Self::Failed | Self::Refused | Self::Distrusted
+        )
     }
 }
 
@@ -140,13 +146,18 @@ impl Misses {
     /// Notes one. `detail` is what is known beyond the reason. The first of each host that came past the swarm is told in the log.
     pub fn note(&self, asked: &Asked, miss: Miss, detail: &str) -> PassedBytes {
         let mut kept = lock(&self.kept);
-        let is_same =
-            |it: &Missed| it.miss == miss && it.asked.host == asked.host && it.asked.is_image == asked.is_image;
+        let is_same = |it: &Missed| {
+            it.miss == miss && it.asked.host == asked.host && it.asked.is_image == asked.is_image
+        };
         let known = kept.iter().position(is_same).and_then(|at| kept.remove(at));
         let mut missed = known.unwrap_or_else(|| {
             if miss.is_passed() {
                 let what = if asked.is_image { "blobs" } else { "files" };
-                tracing::info!("{what} of {} come past the swarm: {}", asked.host, said(miss, detail));
+                tracing::info!(
+                    "{what} of {} come past the swarm: {}",
+                    asked.host,
+                    said(miss, detail)
+                );
             }
             Missed {
                 asked: asked.clone(),
@@ -229,7 +240,11 @@ mod tests {
     use super::*;
 
     fn image(host: &str, name: &str) -> Asked {
-        Asked { host: host.to_owned(), name: format!("{host}/{name}"), is_image: true }
+        Asked {
+            host: host.to_owned(),
+            name: format!("{host}/{name}"),
+            is_image: true,
+        }
     }
 
     #[test]
@@ -239,15 +254,26 @@ mod tests {
         misses.note(&image("a", "y:1"), Miss::Failed, "a cannot be reached");
         misses.note(&image("a", "x:2"), Miss::Unruled, "").add(7);
         let all = misses.all();
-        let counts: Vec<_> = all.iter().map(|it| (it.miss, it.requests, it.bytes(), it.names.len())).collect();
+        let counts: Vec<_> = all
+            .iter()
+            .map(|it| (it.miss, it.requests, it.bytes(), it.names.len()))
+            .collect();
         assert_eq!(counts, [(Miss::Unruled, 2, 12, 2), (Miss::Failed, 1, 0, 1)]);
-        assert_eq!((&*all[1].says, &*all[0].asked.name, misses.bytes()), ("a cannot be reached", "a/x:2", 12));
+        assert_eq!(
+            (&*all[1].says, &*all[0].asked.name, misses.bytes()),
+            ("a cannot be reached", "a/x:2", 12)
+        );
         for at in 0..10 * KEPT_MAX {
-            misses.note(&image(&at.to_string(), "x"), Miss::Direct, "").add(1);
+            misses
+                .note(&image(&at.to_string(), "x"), Miss::Direct, "")
+                .add(1);
             misses.note(&image("a", &at.to_string()), Miss::Unruled, "");
         }
         let all = misses.all();
-        assert_eq!((all.len(), all[0].requests, all[0].names.len()), (KEPT_MAX, 2 + 10 * KEPT_MAX as u64, NAMES_MAX));
+        assert_eq!(
+            (all.len(), all[0].requests, all[0].names.len()),
+            (KEPT_MAX, 2 + 10 * KEPT_MAX as u64, NAMES_MAX)
+        );
         assert_eq!(misses.bytes(), 12 + 10 * KEPT_MAX as u64);
     }
 

@@ -35,25 +35,38 @@ pub struct Tunnel {
 impl Tunnels {
     /// None yet. What comes through them is counted in `bytes`.
     pub fn new(bytes: Counter) -> Self {
-        Self { bytes, hosts: Mutex::default() }
+        Self {
+            bytes,
+            hosts: Mutex::default(),
+        }
     }
 
     /// Notes a tunnel to a host. The first to each is told in the log.
     pub fn begin(&self, host: &str, passed: &Counter) -> Tunnel {
         let mut hosts = lock(&self.hosts);
-        let kept = if hosts.contains_key(host) || hosts.len() < HOSTS_MAX { host } else { OTHERS };
+        let kept = if hosts.contains_key(host) || hosts.len() < HOSTS_MAX {
+            host
+        } else {
+            OTHERS
+        };
         let bytes = hosts.entry(kept.to_owned()).or_insert_with(|| {
             tracing::info!("{kept} is tunnelled unread, past the swarm: it is not in hijack.hosts");
             Arc::default()
         });
-        Tunnel { counters: [passed.clone(), self.bytes.clone()], host: Arc::clone(bytes) }
+        Tunnel {
+            counters: [passed.clone(), self.bytes.clone()],
+            host: Arc::clone(bytes),
+        }
     }
 
     /// The bytes that came from each host.
     #[must_use]
     pub fn hosts(&self) -> BTreeMap<String, u64> {
         let hosts = lock(&self.hosts);
-        hosts.iter().map(|(host, bytes)| (host.clone(), bytes.load(Ordering::Relaxed))).collect()
+        hosts
+            .iter()
+            .map(|(host, bytes)| (host.clone(), bytes.load(Ordering::Relaxed)))
+            .collect()
     }
 }
 
@@ -79,13 +92,21 @@ mod tests {
         first.received(5);
         second.received(7);
         begin("a.example").received(1);
-        assert_eq!(tunnels.hosts(), [("a.example", 6), ("b.example:5000", 7)].map(|(h, b)| (h.to_owned(), b)).into());
+        assert_eq!(
+            tunnels.hosts(),
+            [("a.example", 6), ("b.example:5000", 7)]
+                .map(|(h, b)| (h.to_owned(), b))
+                .into()
+        );
         for at in 0..10 * HOSTS_MAX {
             begin(&format!("host-{at}")).received(1);
         }
         let hosts = tunnels.hosts();
         assert_eq!(hosts.len(), HOSTS_MAX + 1);
-        assert_eq!((hosts["a.example"], hosts[OTHERS]), (6, (9 * HOSTS_MAX + 2) as u64));
+        assert_eq!(
+            (hosts["a.example"], hosts[OTHERS]),
+            (6, (9 * HOSTS_MAX + 2) as u64)
+        );
         let all = hosts.values().sum();
         assert_eq!((tunnels.bytes.get(), passed.get()), (all, all));
     }

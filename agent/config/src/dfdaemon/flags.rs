@@ -16,7 +16,15 @@ const SHORT: [(&str, &str); 9] = [
 ];
 
 /// Flags that take no value.
-const SWITCHES: [&str; 7] = ["--insecure", "--notbs", "--dfdaemon", "--showbar", "-b", "--console", "--verbose"];
+const SWITCHES: [&str; 7] = [
+    "--insecure",
+    "--notbs",
+    "--dfdaemon",
+    "--showbar",
+    "-b",
+    "--console",
+    "--verbose",
+];
 
 /// What dfdaemon sets by itself, and what shows something on a terminal. Nothing is lost with them.
 const SILENT: [&str; 4] = ["--dfdaemon", "--showbar", "-b", "--console"];
@@ -26,21 +34,27 @@ impl Import<'_> {
     pub(super) fn dfget_flags(&mut self, node: &Node) {
         const PATH: &str = "dfget_flags";
         let items = self.reader.list(node, PATH).iter();
-        let words: Vec<_> = items.filter_map(|item| Some((item, self.reader.scalar(item, PATH, text)?))).collect();
+        let words: Vec<_> = items
+            .filter_map(|item| Some((item, self.reader.scalar(item, PATH, text)?)))
+            .collect();
         let mut words = words.into_iter();
         while let Some((at, word)) = words.next() {
             let (name, inline) = match word.split_once('=') {
                 Some((name, value)) => (name, Some(value.to_owned())),
                 None => (word.as_str(), None),
             };
-            let name = SHORT.iter().find(|(short, _)| *short == name).map_or(name, |(_, long)| *long);
+            let name = SHORT
+                .iter()
+                .find(|(short, _)| *short == name)
+                .map_or(name, |(_, long)| *long);
             let (place, value) = match (inline, SWITCHES.contains(&name)) {
                 (Some(value), _) => (at, value),
                 (None, true) => (at, String::new()),
                 (None, false) => match words.next() {
                     Some((node, value)) => (node, value),
                     None => {
-                        self.reader.problem_at(&at.place, PATH, format!("{name} has no value"));
+                        self.reader
+                            .problem_at(&at.place, PATH, format!("{name} has no value"));
                         return;
                     }
                 },
@@ -53,7 +67,11 @@ impl Import<'_> {
         let key = format!("dfget_flags {name}");
         match name {
             "--ip" if value == "0.0.0.0" || value == "::" => {
-                self.note(&at.place, &key, "left out: nobody can be reached there; the agent finds its address itself");
+                self.note(
+                    &at.place,
+                    &key,
+                    "left out: nobody can be reached there; the agent finds its address itself",
+                );
             }
             "--ip" => self.set("node.advertise", &key, place, value),
             "--port" => match number(&value) {
@@ -74,7 +92,11 @@ impl Import<'_> {
             }
             _ if SILENT.contains(&name) => {}
             _ => {
-                self.note(&at.place, &key, keys::left_out(name).unwrap_or("left out: not a flag of dfget v1"));
+                self.note(
+                    &at.place,
+                    &key,
+                    keys::left_out(name).unwrap_or("left out: not a flag of dfget v1"),
+                );
             }
         }
     }

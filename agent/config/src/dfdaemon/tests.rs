@@ -43,7 +43,9 @@ fn config(yaml: &str) -> Config {
 
 #[track_caller]
 fn assert_noted(notes: &[String], begins: &str, contains: &str) {
-    let found = notes.iter().filter(|line| line.starts_with(&format!("d.yml:{begins}: ")) && line.contains(contains));
+    let found = notes
+        .iter()
+        .filter(|line| line.starts_with(&format!("d.yml:{begins}: ")) && line.contains(contains));
     assert_eq!(found.count(), 1, "{begins}: ...{contains}... in {notes:#?}");
 }
 
@@ -55,15 +57,38 @@ fn import(file: &str, text: &str) -> Result<Imported, Problems> {
 fn files_of_others_are_refused_with_what_to_do() {
     let v2 = "this is a file of Dragonfly v2";
     for (text, begins, says) in [
-        ("aliveTime: 0s\nscheduler: {}\nproxy: {registryMirror: {}}", "d.yml:1:1: aliveTime", v2),
-        ("proxy:\n  registryMirror: {addr: 'https://index.docker.io'}", "d.yml:1:1: proxy", v2),
-        ("verbose: true\nhost: {idc: a}\nseedPeer: {enable: true}", "d.yml:2:1: host", v2),
-        ("proxy: {listen: '127.0.0.1:65001'}\nrules: []", "d.yml", "this is a configuration of darter already"),
+        (
+            "aliveTime: 0s\nscheduler: {}\nproxy: {registryMirror: {}}",
+            "d.yml:1:1: aliveTime",
+            v2,
+        ),
+        (
+            "proxy:\n  registryMirror: {addr: 'https://index.docker.io'}",
+            "d.yml:1:1: proxy",
+            v2,
+        ),
+        (
+            "verbose: true\nhost: {idc: a}\nseedPeer: {enable: true}",
+            "d.yml:2:1: host",
+            v2,
+        ),
+        (
+            "proxy: {listen: '127.0.0.1:65001'}\nrules: []",
+            "d.yml",
+            "this is a configuration of darter already",
+        ),
         ("# exported\n", "d.yml", "the file is empty"),
-        ("registry-mirrors: ['https://a.org']", "d.yml", "this is no dfdaemon.yml of Dragonfly v1"),
+        (
+            "registry-mirrors: ['https://a.org']",
+            "d.yml",
+            "this is no dfdaemon.yml of Dragonfly v1",
+        ),
     ] {
         let told = lines(&import("d.yml", text).unwrap_err());
-        assert!(told.len() == 1 && told[0].starts_with(&format!("{begins}: {says}")), "{text}: {told:?}");
+        assert!(
+            told.len() == 1 && told[0].starts_with(&format!("{begins}: {says}")),
+            "{text}: {told:?}"
+        );
     }
     for text in ["verbose: true", "scheduler: {}\nproxies: [{regx: a}]"] {
         assert!(import("d.yml", text).is_ok(), "{text}");
@@ -82,11 +107,16 @@ fn files_of_another_machine_are_taken_on_trust() {
     }
     let notes = lines(&imported.notes);
     assert!(
-        notes.iter().any(|note| note.ends_with("not looked at: 203.0.113.7, /no.pem, /no.key, /no.crt")),
+        notes
+            .iter()
+            .any(|note| note.ends_with("not looked at: 203.0.113.7, /no.pem, /no.key, /no.crt")),
         "{notes:?}"
     );
     let wrong = super::import("d.yml", &text.replace("regx: a,", "regx: '(',"), true).unwrap_err();
-    assert!(lines(&wrong)[0].starts_with("d.yml:2:18: proxies[0].regx: "), "{wrong}");
+    assert!(
+        lines(&wrong)[0].starts_with("d.yml:2:18: proxies[0].regx: "),
+        "{wrong}"
+    );
 }
 
 /// Row 86 and row 95.
@@ -97,32 +127,71 @@ fn wikimedia_s_file_means_what_it_meant() {
     let imported = import("d.yml", &wikimedia(&cert, &key, &ca)).unwrap();
     let config = config(&imported.yaml);
     assert_eq!(config.proxy.listen.to_string(), "0.0.0.0:65001");
-    assert_eq!(config.proxy.tls.as_ref().unwrap().cert_file, files.path("dfdaemon.crt"));
+    assert_eq!(
+        config.proxy.tls.as_ref().unwrap().cert_file,
+        files.path("dfdaemon.crt")
+    );
     assert_eq!(config.peer.listen.to_string(), "0.0.0.0:15001");
-    assert_eq!(config.limits, Limits { download: 100 << 20, upload: 100 << 20, per_task: 0 });
-    assert_eq!(config.registry_mirror.remote.as_ref().unwrap(), "https://docker-registry.discovery.wmnet");
-    assert_eq!(config.hijack.hosts, ["docker-registry.discovery.wmnet".parse().unwrap()]);
+    assert_eq!(
+        config.limits,
+        Limits {
+            download: 100 << 20,
+            upload: 100 << 20,
+            per_task: 0
+        }
+    );
+    assert_eq!(
+        config.registry_mirror.remote.as_ref().unwrap(),
+        "https://docker-registry.discovery.wmnet"
+    );
+    assert_eq!(
+        config.hijack.hosts,
+        ["docker-registry.discovery.wmnet".parse().unwrap()]
+    );
     let registry = &config.registries[&"docker-registry.discovery.wmnet".parse().unwrap()];
     assert_eq!(registry.ca_file, Some(files.path("ca.crt")));
 
     let notes = lines(&imported.notes);
     assert_noted(&notes, "4:1: hostIp", "admin.listen");
-    assert_noted(&notes, "17:13: hijack_https.hosts[0].regx", "became docker-registry.discovery.wmnet");
+    assert_noted(
+        &notes,
+        "17:13: hijack_https.hosts[0].regx",
+        "became docker-registry.discovery.wmnet",
+    );
     assert_noted(&notes, "19:15: dfget_flags --home", "left out");
-    assert_noted(&notes, "19:62: dfget_flags --ip", "nobody can be reached there");
+    assert_noted(
+        &notes,
+        "19:62: dfget_flags --ip",
+        "nobody can be reached there",
+    );
     assert_noted(&notes, "21:1: supernodes", "left out");
-    assert!(notes.iter().any(|line| line.ends_with(NO_PEERS)), "{notes:#?}");
+    assert!(
+        notes.iter().any(|line| line.ends_with(NO_PEERS)),
+        "{notes:#?}"
+    );
 }
 
 /// Given, it would be served to clients that mean another registry.
 #[test]
 fn v1_s_default_mirror_stays_the_default() {
-    for (remote, expected) in
-        [("https://index.docker.io", false), ("https://index.docker.io/", false), ("https://a.org", true)]
-    {
-        let imported = import("d.yml", &format!("registry_mirror: {{remote: '{remote}'}}")).unwrap();
-        assert_eq!(config(&imported.yaml).is_given("registry_mirror.remote"), expected, "{remote}");
-        assert_eq!(lines(&imported.notes).iter().any(|note| note.contains("registry_mirror.remote")), !expected);
+    for (remote, expected) in [
+        ("https://index.docker.io", false),
+        ("https://index.docker.io/", false),
+        ("https://a.org", true),
+    ] {
+        let imported =
+            import("d.yml", &format!("registry_mirror: {{remote: '{remote}'}}")).unwrap();
+        assert_eq!(
+            config(&imported.yaml).is_given("registry_mirror.remote"),
+            expected,
+            "{remote}"
+        );
+        assert_eq!(
+            lines(&imported.notes)
+                .iter()
+                .any(|note| note.contains("registry_mirror.remote")),
+            !expected
+        );
     }
 }
 
@@ -131,9 +200,23 @@ fn rules_keep_their_order_and_all_they_say() {
     let text = "proxies:\n- {regx: no-proxy, direct: true}\n- {regx: 'a \"b\" \\d: #{1,2}', redirect: 'new.example:5000'}\n- \
                 {regx: 0x10, use_https: true}\n";
     let config = config(&import("d.yml", text).unwrap().yaml);
-    let rules: Vec<_> = config.rules.iter().map(|rule| (rule.regex.as_str(), rule.direct, rule.use_https)).collect();
-    assert_eq!(rules, [("no-proxy", true, false), ("a \"b\" \\d: #{1,2}", false, false), ("0x10", false, true)]);
-    assert_eq!(config.rules[1].redirect, Some("new.example:5000".parse().unwrap()));
+    let rules: Vec<_> = config
+        .rules
+        .iter()
+        .map(|rule| (rule.regex.as_str(), rule.direct, rule.use_https))
+        .collect();
+    assert_eq!(
+        rules,
+        [
+            ("no-proxy", true, false),
+            ("a \"b\" \\d: #{1,2}", false, false),
+            ("0x10", false, true)
+        ]
+    );
+    assert_eq!(
+        config.rules[1].redirect,
+        Some("new.example:5000".parse().unwrap())
+    );
 }
 
 #[test]
@@ -162,18 +245,31 @@ dfget_flags: ["-s", "20M", "-n", "a,b", "--notbs", "--callsystem=com_ops", "--ex
     // Hosts are hijacked with a certificate only.
     let problems = lines(&import("d.yml", text).unwrap_err());
     assert_eq!(problems.len(), 1, "{problems:#?}");
-    assert!(problems[0].starts_with("d.yml:8:3: hijack_https: hosts are named"), "{problems:#?}");
+    assert!(
+        problems[0].starts_with("d.yml:8:3: hijack_https: hosts are named"),
+        "{problems:#?}"
+    );
 
-    let imported = import("d.yml", &text.replace("^cdn\\.example\\.org(:443)?$", "(a|b)")).unwrap();
+    let imported = import(
+        "d.yml",
+        &text.replace("^cdn\\.example\\.org(:443)?$", "(a|b)"),
+    )
+    .unwrap();
     let config = config(&imported.yaml);
-    assert_eq!((config.cache.idle.as_secs(), config.registry_mirror.direct), (180, true));
+    assert_eq!(
+        (config.cache.idle.as_secs(), config.registry_mirror.direct),
+        (180, true)
+    );
     assert_eq!(config.limits.per_task, 20 << 20);
     let notes = lines(&imported.notes);
     for (begins, contains) in [
         ("3:3: registry_mirror.insecure", "always checked"),
         ("5:3: registry_mirror.certs", "takes one file"),
         ("6:3: registry_mirror.mirrors", "not a key"),
-        ("9:11: hijack_https.hosts[0].regx", "does not stand for one host"),
+        (
+            "9:11: hijack_https.hosts[0].regx",
+            "does not stand for one host",
+        ),
         ("13:1: dfpath", "left out"),
         ("14:1: localrepo", "cache.dir"),
         ("15:1: maxprocs", "left out"),
@@ -193,10 +289,21 @@ dfget_flags: ["-s", "20M", "-n", "a,b", "--notbs", "--callsystem=com_ops", "--ex
 #[test]
 fn parameters_that_v1_did_not_look_at_come_along_with_each_rule_for_the_swarm() {
     let rules = "proxies:\n- {regx: a}\n- {regx: b, direct: true}\n";
-    for said in ["urlfilter: Signature&Expires\n", "dfget_flags: [-f, Signature&Expires]\n"] {
+    for said in [
+        "urlfilter: Signature&Expires\n",
+        "dfget_flags: [-f, Signature&Expires]\n",
+    ] {
         let imported = import("d.yml", &format!("{rules}{said}")).unwrap();
-        let filters: Vec<_> = config(&imported.yaml).rules.into_iter().map(|rule| rule.filter).collect();
-        assert_eq!(filters, [Some("Signature&Expires".to_owned()), None], "{said}");
+        let filters: Vec<_> = config(&imported.yaml)
+            .rules
+            .into_iter()
+            .map(|rule| rule.filter)
+            .collect();
+        assert_eq!(
+            filters,
+            [Some("Signature&Expires".to_owned()), None],
+            "{said}"
+        );
     }
 }
 
@@ -213,7 +320,14 @@ fn all_that_is_wrong_is_told_at_once_with_its_place() {
         "d.yml:6:15: dfget_flags: --port has no value",
         "d.yml:8:1: port: given twice",
     ] {
-        assert_eq!(problems.iter().filter(|line| line.starts_with(begins)).count(), 1, "{begins} in {problems:#?}");
+        assert_eq!(
+            problems
+                .iter()
+                .filter(|line| line.starts_with(begins))
+                .count(),
+            1,
+            "{begins} in {problems:#?}"
+        );
     }
     assert_eq!(problems.len(), 6, "{problems:#?}");
 }
@@ -223,18 +337,27 @@ fn all_that_is_wrong_is_told_at_once_with_its_place() {
 fn what_the_agent_would_refuse_is_told_at_v1_s_key() {
     let text = "registry_mirror: {remote: index.docker.io, certs: [/no.crt]}\nproxies:\n- regx: '('\n- {regx: a, redirect: \
                 'http://b'}\ncertpem: /no.pem\nhijack_https:\n  cert: /no.crt\n  key: /no.key\n  hosts: [{regx: a.org}]\n";
-    let mirror = |direct: &str| format!("registry_mirror: {{remote: 'https://a.org', direct: {direct}}}");
-    for (direct, expected) in
-        [("true", true), ("True", true), ("yes", true), ("no", false), ("Off", false), ("", false)]
-    {
+    let mirror =
+        |direct: &str| format!("registry_mirror: {{remote: 'https://a.org', direct: {direct}}}");
+    for (direct, expected) in [
+        ("true", true),
+        ("True", true),
+        ("yes", true),
+        ("no", false),
+        ("Off", false),
+        ("", false),
+    ] {
         assert_eq!(
-            config(&import("d.yml", &mirror(direct)).unwrap().yaml).registry_mirror.direct,
+            config(&import("d.yml", &mirror(direct)).unwrap().yaml)
+                .registry_mirror
+                .direct,
             expected,
             "{direct}"
         );
     }
     assert!(
-        lines(&import("d.yml", &mirror("never")).unwrap_err())[0].starts_with("d.yml:1:52: registry_mirror.direct: ")
+        lines(&import("d.yml", &mirror("never")).unwrap_err())[0]
+            .starts_with("d.yml:1:52: registry_mirror.direct: ")
     );
     let problems = lines(&import("d.yml", text).unwrap_err());
     for begins in [
@@ -245,7 +368,14 @@ fn what_the_agent_would_refuse_is_told_at_v1_s_key() {
         "d.yml:7:9: hijack_https.cert: /no.crt cannot be read",
         "d.yml:8:8: hijack_https.key: /no.key cannot be read",
     ] {
-        assert_eq!(problems.iter().filter(|line| line.starts_with(begins)).count(), 1, "{begins} in {problems:#?}");
+        assert_eq!(
+            problems
+                .iter()
+                .filter(|line| line.starts_with(begins))
+                .count(),
+            1,
+            "{begins} in {problems:#?}"
+        );
     }
     assert!(lines(&import("d.yml", "a: [").unwrap_err())[0].contains("not valid YAML"));
     assert!(lines(&import("d.yml", "- a").unwrap_err())[0].contains("a mapping is wanted here"));
@@ -254,9 +384,15 @@ fn what_the_agent_would_refuse_is_told_at_v1_s_key() {
 #[test]
 fn expressions_become_hosts_where_they_stand_for_some() {
     for (regex, expected) in [
-        ("docker-registry.discovery.wmnet", Some("docker-registry.discovery.wmnet")),
+        (
+            "docker-registry.discovery.wmnet",
+            Some("docker-registry.discovery.wmnet"),
+        ),
         ("mirror.example.com:443", Some("mirror.example.com:443")),
-        ("^registry\\.example\\.org(:443)?$", Some("registry.example.org")),
+        (
+            "^registry\\.example\\.org(:443)?$",
+            Some("registry.example.org"),
+        ),
         ("^registry[.]example[.]org:.*", Some("registry.example.org")),
         (".*\\.example\\.org", Some("*.example.org")),
         ("^(.+)\\.example\\.org:5000$", Some("*.example.org:5000")),
@@ -270,6 +406,10 @@ fn expressions_become_hosts_where_they_stand_for_some() {
         ("", None),
         ("a.*.example.org", None),
     ] {
-        assert_eq!(host_of(regex).map(|pattern| pattern.to_string()).as_deref(), expected, "{regex}");
+        assert_eq!(
+            host_of(regex).map(|pattern| pattern.to_string()).as_deref(),
+            expected,
+            "{regex}"
+        );
     }
 }

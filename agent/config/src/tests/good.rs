@@ -19,11 +19,23 @@ fn shown(mut config: Config) -> String {
 fn every_default_is_valid_and_explained() {
     let config = parse("").unwrap();
     assert_eq!(config.warnings.len(), 2, "{:?}", config.warnings);
-    assert!(config.warnings[0].contains("proxy only") && config.warnings[1].contains("the file is empty"));
+    assert!(
+        config.warnings[0].contains("proxy only")
+            && config.warnings[1].contains("the file is empty")
+    );
     assert_eq!(config.cluster_keys().map(|keys| keys.is_none()), Ok(true));
     for key in defaults::KEYS {
-        assert!(!key.default.is_empty() && key.why.len() > 20, "{}", key.path);
-        assert_eq!(key.scalar, !matches!(key.default, "[]" | "{}") && key.path != "proxy.tls", "{}", key.path);
+        assert!(
+            !key.default.is_empty() && key.why.len() > 20,
+            "{}",
+            key.path
+        );
+        assert_eq!(
+            key.scalar,
+            !matches!(key.default, "[]" | "{}") && key.path != "proxy.tls",
+            "{}",
+            key.path
+        );
     }
     let paths: BTreeSet<_> = defaults::KEYS.iter().map(|key| key.path).collect();
     assert_eq!(paths.len(), defaults::KEYS.len());
@@ -35,10 +47,21 @@ fn the_printed_defaults_are_the_defaults() {
     assert_eq!(shown(parse(&yaml).unwrap()), shown(parse("{}").unwrap()));
     for key in defaults::KEYS {
         let (_, name) = defaults::split(key.path);
-        let line = format!("{}{name}: {}", if key.plain { "" } else { "# " }, key.default);
-        assert!(yaml.lines().any(|printed| printed.trim_start() == line), "{}", key.path);
+        let line = format!(
+            "{}{name}: {}",
+            if key.plain { "" } else { "# " },
+            key.default
+        );
+        assert!(
+            yaml.lines().any(|printed| printed.trim_start() == line),
+            "{}",
+            key.path
+        );
     }
-    assert!(yaml.lines().all(|line| line.len() <= 120 && line.trim_end() == line));
+    assert!(
+        yaml.lines()
+            .all(|line| line.len() <= 120 && line.trim_end() == line)
+    );
 }
 
 /// Row 21: a seed keeps what others forget, unless it is told otherwise.
@@ -57,7 +80,11 @@ fn the_printed_examples_are_valid() {
         if key.path == "proxy.tls" || key.path == "hijack.hosts" || key.path == "registries" {
             continue; // Those name files that are not here.
         }
-        let lines: Vec<_> = key.example.iter().map(|line| format!("    {line}\n")).collect();
+        let lines: Vec<_> = key
+            .example
+            .iter()
+            .map(|line| format!("    {line}\n"))
+            .collect();
         let text = format!("{}:\n{}", key.path.replace('.', ":\n  "), lines.concat());
         assert_eq!(wrong(&text), [""; 0], "{text}");
     }
@@ -66,11 +93,19 @@ fn the_printed_examples_are_valid() {
 #[test]
 fn rules_that_leave_nothing_to_the_swarm_are_told() {
     let direct = "{regex: //a\\.org/, direct: true}";
-    for (rules, told) in [("", false), (direct, true), (format!("{direct}, {{regex: /blobs/sha256}}").as_str(), false)]
-    {
+    for (rules, told) in [
+        ("", false),
+        (direct, true),
+        (
+            format!("{direct}, {{regex: /blobs/sha256}}").as_str(),
+            false,
+        ),
+    ] {
         let warnings = parse(&format!("rules: [{rules}]")).unwrap().warnings;
         assert_eq!(
-            warnings.iter().any(|warning| warning.contains("every one of the rules is direct")),
+            warnings
+                .iter()
+                .any(|warning| warning.contains("every one of the rules is direct")),
             told,
             "{rules}"
         );
@@ -90,8 +125,12 @@ discovery:
   - kubernetes: {nodes: true, kubeconfig: /etc/kubeconfig}
 "#;
     let expected = [
-        Source::File { path: "/etc/darter/peers".into() },
-        Source::Web { url: "https://inventory.example.org/peers".parse().unwrap() },
+        Source::File {
+            path: "/etc/darter/peers".into(),
+        },
+        Source::Web {
+            url: "https://inventory.example.org/peers".parse().unwrap(),
+        },
         Source::Dns(dns::Query {
             name: "darter.kube-system.svc.cluster.local.".to_owned(),
             port: 9002,
@@ -100,7 +139,10 @@ discovery:
         Source::Dns(dns::Query {
             name: "a.b".to_owned(),
             port: 7,
-            servers: vec!["10.96.0.10:53".parse().unwrap(), "[fd00::a]:5353".parse().unwrap()],
+            servers: vec![
+                "10.96.0.10:53".parse().unwrap(),
+                "[fd00::a]:5353".parse().unwrap(),
+            ],
         }),
         Source::Kubernetes(kubernetes::Query {
             what: kubernetes::Watched::Service {
@@ -118,8 +160,19 @@ discovery:
     ];
     assert_eq!(parse(text).unwrap().discovery, expected);
     // What the defaults give as examples, all together.
-    let examples = defaults::KEYS.iter().find(|key| key.path == "discovery").unwrap().example.join("\n");
-    assert_eq!(parse(&format!("discovery:\n{examples}")).unwrap().discovery.len(), 7);
+    let examples = defaults::KEYS
+        .iter()
+        .find(|key| key.path == "discovery")
+        .unwrap()
+        .example
+        .join("\n");
+    assert_eq!(
+        parse(&format!("discovery:\n{examples}"))
+            .unwrap()
+            .discovery
+            .len(),
+        7
+    );
 }
 
 #[test]
@@ -157,36 +210,79 @@ verify: before_stream
     );
     let config = parse(&text).unwrap();
     assert_eq!(config.warnings, [""; 0]);
-    assert_eq!((config.node.name.as_str(), config.node.cluster.as_str()), ("h1", "lab"));
-    assert_eq!((config.node.zone.as_deref(), config.node.role), (Some("rack-1"), Role::Seed));
+    assert_eq!(
+        (config.node.name.as_str(), config.node.cluster.as_str()),
+        ("h1", "lab")
+    );
+    assert_eq!(
+        (config.node.zone.as_deref(), config.node.role),
+        (Some("rack-1"), Role::Seed)
+    );
     assert_eq!(config.node.advertise, IpAddr::from([127, 0, 0, 1]));
     assert_eq!(config.secrets.len(), 2);
     assert!(config.cluster_keys().unwrap().is_some());
     assert_eq!(config.peer.transport, Transport::Quic);
     assert!(config.proxy.tls.is_none());
     assert!(config.admin.listen.is_ipv6());
-    let Source::Fixed { addresses } = &config.discovery[0] else { panic!("{:?}", config.discovery[0]) };
+    let Source::Fixed { addresses } = &config.discovery[0] else {
+        panic!("{:?}", config.discovery[0])
+    };
     assert_eq!(
-        addresses.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>(),
         ["10.77.0.2:8002", "seed.example.org:8002"]
     );
-    assert_eq!((config.cache.max_size, config.cache.min_free), (Space::Percent(40), Space::Bytes(1 << 30)));
+    assert_eq!(
+        (config.cache.max_size, config.cache.min_free),
+        (Space::Percent(40), Space::Bytes(1 << 30))
+    );
     assert_eq!(config.cache.idle, Duration::from_secs(5400));
-    assert_eq!(config.limits, Limits { download: 100 << 20, upload: 0, per_task: 20 << 20 });
-    assert_eq!(config.registry_mirror.remote.as_ref().unwrap().to_string(), "https://index.docker.io/");
+    assert_eq!(
+        config.limits,
+        Limits {
+            download: 100 << 20,
+            upload: 0,
+            per_task: 20 << 20
+        }
+    );
+    assert_eq!(
+        config.registry_mirror.remote.as_ref().unwrap().to_string(),
+        "https://index.docker.io/"
+    );
     assert!(config.registry_mirror.direct);
     assert_eq!(config.rules.len(), 3);
-    assert!(config.rules[0].regex.is_match("https://a/v2/b/blobs/sha256:0"));
-    assert!(config.rules[1].use_https && config.rules[1].redirect.as_ref().unwrap().to_string() == "b:5000");
+    assert!(
+        config.rules[0]
+            .regex
+            .is_match("https://a/v2/b/blobs/sha256:0")
+    );
+    assert!(
+        config.rules[1].use_https
+            && config.rules[1].redirect.as_ref().unwrap().to_string() == "b:5000"
+    );
     assert!(config.rules[2].direct && !config.rules[2].use_https);
     let identity = config.hijack.identity.as_ref().unwrap();
-    assert_eq!((identity.chain.len(), identity.cert_file.to_str().unwrap()), (1, cert.as_str()));
+    assert_eq!(
+        (identity.chain.len(), identity.cert_file.to_str().unwrap()),
+        (1, cert.as_str())
+    );
     assert!(config.hijack.hosts[0].matches("registry.example.org", 443));
     let plain = &config.registries[&"10.77.0.1:5000".parse().unwrap()];
-    let expected = Registry { insecure_http: true, ca_file: None, authorities: Vec::new(), tag_ttl: None, via: None };
+    let expected = Registry {
+        insecure_http: true,
+        ca_file: None,
+        authorities: Vec::new(),
+        tag_ttl: None,
+        via: None,
+    };
     assert_eq!(*plain, expected);
     let private = &config.registries[&"registry.example.org".parse().unwrap()];
-    assert_eq!((private.ca_file.as_deref(), private.authorities.len()), (Some(Path::new(&cert)), 1));
+    assert_eq!(
+        (private.ca_file.as_deref(), private.authorities.len()),
+        (Some(Path::new(&cert)), 1)
+    );
     assert_eq!(config.when_registry_down, WhenRegistryDown::Deny);
     assert_eq!(config.tag_ttl, Duration::from_secs(24 * 3600));
     assert_eq!(private.tag_ttl, Some(Duration::from_secs(3600)));
@@ -229,18 +325,37 @@ fn the_environment_overrides_single_values() {
     let text = "node: {name: h1, zone: z}\nproxy: {listen: nonsense}\nregistry_mirror: {remote: \"https://a\"}";
     let config = with_env(text, &env).unwrap();
     assert_eq!(config.proxy.listen.port(), 7001);
-    assert_eq!((config.node.name.as_str(), config.node.zone.as_deref()), ("n7", Some("z")));
+    assert_eq!(
+        (config.node.name.as_str(), config.node.zone.as_deref()),
+        ("n7", Some("z"))
+    );
     assert_eq!(config.cache.max_size, Space::Bytes(1 << 30));
     assert_eq!(config.secrets.len(), 1);
     assert!(config.registry_mirror.remote.is_none());
     assert_eq!(config.verify, Verify::BeforeStream);
-    assert_eq!(config.problem("proxy.listen", "").place, Place::Environment("DARTER_PROXY_LISTEN".to_owned()));
-    assert_eq!(config.node.advertise, IpAddr::from([127, 0, 0, 2]), "the address that the listeners name");
+    assert_eq!(
+        config.problem("proxy.listen", "").place,
+        Place::Environment("DARTER_PROXY_LISTEN".to_owned())
+    );
+    assert_eq!(
+        config.node.advertise,
+        IpAddr::from([127, 0, 0, 2]),
+        "the address that the listeners name"
+    );
     // What only looks like such a variable is a mistake.
-    for name in ["DARTER_PROXY_PORT", "DARTER_PROXY", "DARTER_", "DARTER_DISCOVERY", "DARTER_PROXY_TLS_CERT"] {
+    for name in [
+        "DARTER_PROXY_PORT",
+        "DARTER_PROXY",
+        "DARTER_",
+        "DARTER_DISCOVERY",
+        "DARTER_PROXY_TLS_CERT",
+    ] {
         let problems = with_env("", &[(name, "1")]).unwrap_err();
         assert_eq!(problems.list().len(), 1);
-        assert_eq!(problems.list()[0].place, Place::Environment(name.to_owned()));
+        assert_eq!(
+            problems.list()[0].place,
+            Place::Environment(name.to_owned())
+        );
     }
     // Every single value has its variable.
     for key in defaults::KEYS.iter().filter(|key| key.scalar) {
@@ -261,8 +376,14 @@ fn what_is_in_force_is_shown_with_its_origin() {
          rules: [{{regex: 'blobs/sha256:.*\\d, \"x\"'}}]\ndiscovery: [static: ['10.77.0.1:8002', \"[fd00::1]:8002\"]]\n\
          registries: {{'10.77.0.1:5000': {{insecure_http: yes}}, a.org: }}\n"
     );
-    let config =
-        with_env(&text, &[("DARTER_PROXY_LISTEN", "127.0.0.1:7001"), ("DARTER_CACHE_MAX_SIZE", "40%")]).unwrap();
+    let config = with_env(
+        &text,
+        &[
+            ("DARTER_PROXY_LISTEN", "127.0.0.1:7001"),
+            ("DARTER_CACHE_MAX_SIZE", "40%"),
+        ],
+    )
+    .unwrap();
     let yaml = config.show();
     for (line, origin) in [
         ("  cluster: lab", "f.yaml:1:31"),
@@ -271,7 +392,9 @@ fn what_is_in_force_is_shown_with_its_origin() {
         ("  idle: 3600s", "default"),
         ("verify: streaming", "default"),
     ] {
-        let shown = yaml.lines().find_map(|it| it.strip_prefix(line)?.trim_start().strip_prefix("# "));
+        let shown = yaml
+            .lines()
+            .find_map(|it| it.strip_prefix(line)?.trim_start().strip_prefix("# "));
         assert_eq!(shown, Some(origin), "{line} in {yaml}");
     }
     assert_eq!(shown(parse(&yaml).unwrap()), shown(config));
@@ -285,31 +408,58 @@ fn an_address_to_advertise_is_found() {
     let files = Files::new();
     let secret = files.write("secret", secret(), 0o600);
     match parse(&format!("secret_file: {secret}")) {
-        Ok(config) => assert!(host::has(config.node.advertise) && !config.node.advertise.is_loopback()),
+        Ok(config) => {
+            assert!(host::has(config.node.advertise) && !config.node.advertise.is_loopback())
+        }
         Err(problems) => {
             assert!(host::outward(true, false).is_none());
-            assert!(problems.to_string().contains("no address that others could reach"));
+            assert!(
+                problems
+                    .to_string()
+                    .contains("no address that others could reach")
+            );
         }
     }
     parse("").unwrap();
     assert!(parse("").unwrap().node.advertise_found);
-    assert!(!parse("peer: {listen: 127.0.0.1:15001}").unwrap().node.advertise_found, "a listener names it");
+    assert!(
+        !parse("peer: {listen: 127.0.0.1:15001}")
+            .unwrap()
+            .node
+            .advertise_found,
+        "a listener names it"
+    );
     let text = format!("{LOOPBACK}secret_file: {secret}");
     let node = parse(&text).unwrap().node;
     assert!(node.advertise.is_loopback() && !node.advertise_found);
     let lines = wrong(&format!("{text}\nadmin: {{listen: \"0.0.0.0:1\"}}"));
-    assert!(lines.len() == 1 && lines[0].starts_with("f.yaml:1:16: peer.listen: loopback"), "{lines:?}");
+    assert!(
+        lines.len() == 1 && lines[0].starts_with("f.yaml:1:16: peer.listen: loopback"),
+        "{lines:?}"
+    );
     let lines = wrong(&text.replace("127.0.0.1:8002", "127.0.0.2:8002"));
-    assert!(lines.len() == 1 && lines[0].starts_with("f.yaml:2:18: gossip.listen: "), "{lines:?}");
+    assert!(
+        lines.len() == 1 && lines[0].starts_with("f.yaml:2:18: gossip.listen: "),
+        "{lines:?}"
+    );
 }
 
 #[test]
 fn certificates_that_clients_will_refuse_are_warned_about() {
     let files = Files::new();
     let (cert, key) = files.pair("static");
-    let warned =
-        |hosts: &str| parse(&format!("hijack: {{cert: {cert}, key: {key}, hosts: {hosts}}}")).unwrap().warnings;
-    assert_eq!(warned("[registry.example.org]").len(), 1, "only that there is no secret");
+    let warned = |hosts: &str| {
+        parse(&format!(
+            "hijack: {{cert: {cert}, key: {key}, hosts: {hosts}}}"
+        ))
+        .unwrap()
+        .warnings
+    };
+    assert_eq!(
+        warned("[registry.example.org]").len(),
+        1,
+        "only that there is no secret"
+    );
     assert!(warned("[registry.example.com]")[1].contains("clients will refuse it"));
 }
 

@@ -18,13 +18,32 @@ tag_ttl: " 1h 30min "
 piece_size: 1Mi
 "#;
     let config = parse(text).unwrap();
-    assert_eq!((config.node.name.as_str(), config.node.cluster.as_str()), ("yes", "1.10"), "names are texts");
-    assert_eq!((config.node.zone.as_deref(), config.node.role), (Some("01"), Role::Seed));
-    assert_eq!((config.cache.max_size, config.cache.min_free), (Space::Bytes(20 << 30), Space::Bytes(3 << 29)));
-    assert_eq!((config.cache.idle, config.tag_ttl), (Duration::from_secs(300), Duration::from_secs(5400)));
-    let registries: Vec<_> =
-        config.registries.values().map(|registry| (registry.insecure_http, registry.tag_ttl)).collect();
-    assert_eq!(registries, [(true, Some(Duration::from_secs(300))), (false, None)]);
+    assert_eq!(
+        (config.node.name.as_str(), config.node.cluster.as_str()),
+        ("yes", "1.10"),
+        "names are texts"
+    );
+    assert_eq!(
+        (config.node.zone.as_deref(), config.node.role),
+        (Some("01"), Role::Seed)
+    );
+    assert_eq!(
+        (config.cache.max_size, config.cache.min_free),
+        (Space::Bytes(20 << 30), Space::Bytes(3 << 29))
+    );
+    assert_eq!(
+        (config.cache.idle, config.tag_ttl),
+        (Duration::from_secs(300), Duration::from_secs(5400))
+    );
+    let registries: Vec<_> = config
+        .registries
+        .values()
+        .map(|registry| (registry.insecure_http, registry.tag_ttl))
+        .collect();
+    assert_eq!(
+        registries,
+        [(true, Some(Duration::from_secs(300))), (false, None)]
+    );
     assert!(config.registry_mirror.direct);
     assert_eq!(config.piece_size.piece_size(1 << 30).bytes(), 1 << 20);
 }
@@ -34,8 +53,11 @@ piece_size: 1Mi
 fn files_may_be_saved_in_any_unicode() {
     let files = Files::new();
     let (cert, key) = files.pair("plain");
-    let (secret, cert, key) =
-        (format!("{}  \n", secret()), fs::read_to_string(cert).unwrap(), fs::read_to_string(key).unwrap());
+    let (secret, cert, key) = (
+        format!("{}  \n", secret()),
+        fs::read_to_string(cert).unwrap(),
+        fs::read_to_string(key).unwrap(),
+    );
     for way in ["mark", "crlf", "utf16"] {
         let save = |text: &str| match way {
             "mark" => format!("\u{feff}{text}").into_bytes(),
@@ -45,18 +67,35 @@ fn files_may_be_saved_in_any_unicode() {
                 text.encode_utf16().flat_map(u16::to_le_bytes).collect()
             }
         };
-        let file = |name: &str, text: &str| files.write(&format!("{way}.{name}"), save(text), 0o600);
-        let (secret, cert, key) = (file("secret", &secret), file("crt", &cert), file("key", &key));
+        let file =
+            |name: &str, text: &str| files.write(&format!("{way}.{name}"), save(text), 0o600);
+        let (secret, cert, key) = (
+            file("secret", &secret),
+            file("crt", &cert),
+            file("key", &key),
+        );
         let text = format!(
             "{LOOPBACK}secret_file: {secret}\nhijack:\n  cert: {cert}\n  key: {key}\nnode:\n  zone: é\nregistries: {{a: {{ca_file: {cert}}}}}\n"
         );
-        let problems = Config::load(Path::new(&file("yaml", &text)), std::iter::empty()).unwrap_err().to_string();
-        let (lines, wrong) = (problems.lines().count(), "yaml:8:9: node.zone: 'é' is not a name");
+        let problems = Config::load(Path::new(&file("yaml", &text)), std::iter::empty())
+            .unwrap_err()
+            .to_string();
+        let (lines, wrong) = (
+            problems.lines().count(),
+            "yaml:8:9: node.zone: 'é' is not a name",
+        );
         assert!(lines == 1 && problems.contains(wrong), "{way}: {problems}");
         let text = text.replace('é', "e");
         let config = Config::load(Path::new(&file("yaml", &text)), std::iter::empty()).unwrap();
         let chain = &config.hijack.identity.as_ref().unwrap().chain;
-        assert!(config.secrets.len() == 1 && config.registries.values().all(|it| it.authorities == *chain), "{way}");
+        assert!(
+            config.secrets.len() == 1
+                && config
+                    .registries
+                    .values()
+                    .all(|it| it.authorities == *chain),
+            "{way}"
+        );
     }
 }
 
@@ -69,14 +108,25 @@ fn the_group_may_read_secrets_and_keys() {
         let secret = files.write(&format!("{mode:o}.secret"), secret(), mode);
         fs::set_permissions(&key, fs::Permissions::from_mode(mode)).unwrap();
         let pair = format!("{{cert: {cert}, key: {key}}}");
-        let config =
-            parse(&format!("{LOOPBACK}secret_file: {secret}\nhijack: {pair}\nproxy: {{tls: {pair}}}")).unwrap();
-        assert!(config.hijack.identity.is_some() && config.proxy.tls.is_some(), "{mode:o}");
+        let config = parse(&format!(
+            "{LOOPBACK}secret_file: {secret}\nhijack: {pair}\nproxy: {{tls: {pair}}}"
+        ))
+        .unwrap();
+        assert!(
+            config.hijack.identity.is_some() && config.proxy.tls.is_some(),
+            "{mode:o}"
+        );
         assert_eq!(config.secrets.len(), 1, "{mode:o}");
     }
     // Who keeps a secret for a group of operators may let them write it.
     let secret = files.write("shared.secret", secret(), 0o660);
-    assert_eq!(parse(&format!("{LOOPBACK}secret_file: {secret}")).unwrap().secrets.len(), 1);
+    assert_eq!(
+        parse(&format!("{LOOPBACK}secret_file: {secret}"))
+            .unwrap()
+            .secrets
+            .len(),
+        1
+    );
 }
 
 #[test]
@@ -84,18 +134,42 @@ fn sources_may_be_written_without_their_only_key() {
     let long = "discovery:\n- static: {addresses: ['10.77.0.1:8002']}\n- file: {path: /etc/peers}\n- http: {url: 'https://a/b'}\n- dns: {name: a.org}";
     let short = "discovery:\n- static: [10.77.0.1:8002]\n- file: /etc/peers\n- http: https://a/b\n- dns: a.org";
     let sources = parse(short).unwrap().discovery;
-    assert_eq!((sources.len(), &sources), (4, &parse(long).unwrap().discovery));
-    assert_eq!(parse("discovery: [static: '10.77.0.1:8002']").unwrap().discovery, sources[..1]);
+    assert_eq!(
+        (sources.len(), &sources),
+        (4, &parse(long).unwrap().discovery)
+    );
+    assert_eq!(
+        parse("discovery: [static: '10.77.0.1:8002']")
+            .unwrap()
+            .discovery,
+        sources[..1]
+    );
     for (text, begins, contains) in [
-        ("discovery: [static: [10.77.0.1]]", "1:22: discovery[0].static[0]", "a port"),
-        ("discovery: [file: peers]", "1:19: discovery[0].file", "must be absolute"),
-        ("discovery: [dns: 'a b']", "1:18: discovery[0].dns", "not a name in DNS"),
+        (
+            "discovery: [static: [10.77.0.1]]",
+            "1:22: discovery[0].static[0]",
+            "a port",
+        ),
+        (
+            "discovery: [file: peers]",
+            "1:19: discovery[0].file",
+            "must be absolute",
+        ),
+        (
+            "discovery: [dns: 'a b']",
+            "1:18: discovery[0].dns",
+            "not a name in DNS",
+        ),
         (
             "discovery: consul",
             "1:12: discovery",
             "a list is wanted here, not a single value, as in - static: {addresses:",
         ),
-        ("discovery: [10.77.0.1:8002]", "1:13: discovery[0]", "not a single value, as in - static: {addresses:"),
+        (
+            "discovery: [10.77.0.1:8002]",
+            "1:13: discovery[0]",
+            "not a single value, as in - static: {addresses:",
+        ),
     ] {
         assert_wrong(text, begins, contains);
     }
@@ -106,11 +180,24 @@ fn sources_may_be_written_without_their_only_key() {
 fn an_agent_that_will_find_nobody_is_warned_about() {
     let files = Files::new();
     let secret = files.write("secret", secret(), 0o600);
-    for (discovery, warned) in
-        [("[]", 1), ("[static: []]", 1), ("[static: ['10.77.0.1:8002']]", 0), ("[file: /peers]", 0)]
-    {
-        let warnings = parse(&format!("{LOOPBACK}secret_file: {secret}\ndiscovery: {discovery}")).unwrap().warnings;
-        assert_eq!(warnings.iter().filter(|warning| warning.starts_with("discovery names nobody")).count(), warned);
+    for (discovery, warned) in [
+        ("[]", 1),
+        ("[static: []]", 1),
+        ("[static: ['10.77.0.1:8002']]", 0),
+        ("[file: /peers]", 0),
+    ] {
+        let warnings = parse(&format!(
+            "{LOOPBACK}secret_file: {secret}\ndiscovery: {discovery}"
+        ))
+        .unwrap()
+        .warnings;
+        assert_eq!(
+            warnings
+                .iter()
+                .filter(|warning| warning.starts_with("discovery names nobody"))
+                .count(),
+            warned
+        );
         assert_eq!(warnings.len(), warned, "{discovery}: {warnings:?}");
     }
 }
@@ -137,20 +224,45 @@ registries: {a.org: {ca_file: /nowhere/ca.crt}}
     };
     let (offline, here) = check(text);
     assert_eq!(here.unwrap_err().list().len(), 6);
-    let unseen = ["203.0.113.7", "/nowhere/secret", "/nowhere/proxy.crt", "/nowhere/proxy.key", "/nowhere/ca.crt"];
+    let unseen = [
+        "203.0.113.7",
+        "/nowhere/secret",
+        "/nowhere/proxy.crt",
+        "/nowhere/proxy.key",
+        "/nowhere/ca.crt",
+    ];
     let unseen = unseen.map(str::to_owned).to_vec();
-    assert_eq!(offline, Ok(Offline { warnings: Vec::new(), unseen }));
+    assert_eq!(
+        offline,
+        Ok(Offline {
+            warnings: Vec::new(),
+            unseen
+        })
+    );
     // An address of IPv6 needs no listeners to be named.
-    assert!(check("node: {advertise: '2001:db8::7'}\nsecret_file: /nowhere/secret").0.is_ok());
+    assert!(
+        check("node: {advertise: '2001:db8::7'}\nsecret_file: /nowhere/secret")
+            .0
+            .is_ok()
+    );
     let given = "node: {advertise: '2001:db8::7'}\nsecret_file: /nowhere/secret\ngossip: {listen: 0.0.0.0:8002}";
     let advice = check(given).0.unwrap_err().to_string();
-    assert!(advice.contains("gossip.listen may be \"[::]:8002\""), "{advice}");
+    assert!(
+        advice.contains("gossip.listen may be \"[::]:8002\""),
+        "{advice}"
+    );
     // The node's own address is not looked for either.
     assert!(check("secret_file: /nowhere/secret").0.is_ok());
     for (wrong, contains) in [
         ("verify: never", "8:9: verify: "),
-        ("peer: {listen: \"203.0.113.7:8002\"}", "gossip.listen: port 8002 is taken"),
-        ("peer: {listen: \"127.0.0.1:1\"}", "does not reach peer.listen"),
+        (
+            "peer: {listen: \"203.0.113.7:8002\"}",
+            "gossip.listen: port 8002 is taken",
+        ),
+        (
+            "peer: {listen: \"127.0.0.1:1\"}",
+            "does not reach peer.listen",
+        ),
         ("hijack: {cert: /a}", "8:16: hijack.key: missing"),
         ("hijack: {hosts: [a..b]}", "8:18: hijack.hosts[0]: "),
     ] {

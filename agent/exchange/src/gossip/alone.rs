@@ -31,7 +31,12 @@ pub struct Alone {
 
 impl Alone {
     pub(super) fn new(since: Instant, seeds: &Seeds, own: SocketAddr) -> Self {
-        Self { since, asked: seeds.addresses(), silent: seeds.silent(), own }
+        Self {
+            since,
+            asked: seeds.addresses(),
+            silent: seeds.silent(),
+            own,
+        }
     }
 
     /// Whether others were looked for. The first node of a cluster may be told of nobody, and rightly waits for them.
@@ -46,10 +51,18 @@ impl fmt::Display for Alone {
         if self.asked.is_empty() {
             f.write_str("no other member is known")?;
         } else {
-            write!(f, "no member has answered: asked {} (UDP)", named(&self.asked))?;
+            write!(
+                f,
+                "no member has answered: asked {} (UDP)",
+                named(&self.asked)
+            )?;
         }
         if !self.silent.is_empty() {
-            write!(f, "; discovery gets no address from {}", named(&self.silent))?;
+            write!(
+                f,
+                "; discovery gets no address from {}",
+                named(&self.silent)
+            )?;
         }
         f.write_str("; this node pulls alone")?;
         if !self.asked.is_empty() {
@@ -69,7 +82,10 @@ impl fmt::Display for Alone {
 
 /// The address that a node takes instead of its `present` one: the first of those by which its seeds' networks know it, unless it
 /// is known by the present one as well.
-pub(super) fn address(present: IpAddr, known_by: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
+pub(super) fn address(
+    present: IpAddr,
+    known_by: impl IntoIterator<Item = IpAddr>,
+) -> Option<IpAddr> {
     let mut first = None;
     for ip in known_by {
         if ip == present {
@@ -93,7 +109,12 @@ pub(super) struct Solitude {
 impl Solitude {
     /// Every node begins alone.
     pub(super) fn new(now: Instant) -> Self {
-        Self { since: Some(now), say_at: now + PATIENCE, quiet: QUIET, said: false }
+        Self {
+            since: Some(now),
+            say_at: now + PATIENCE,
+            quiet: QUIET,
+            said: false,
+        }
     }
 
     pub(super) fn since(&self) -> Option<Instant> {
@@ -161,7 +182,11 @@ mod tests {
         let mut now = Instant::now();
         let mut solitude = Solitude::new(now);
         now += Duration::from_secs(2);
-        assert_eq!((solitude.met(now), solitude.due()), (None, None), "nobody was told");
+        assert_eq!(
+            (solitude.met(now), solitude.due()),
+            (None, None),
+            "nobody was told"
+        );
         solitude.lost(now);
         assert_eq!(solitude.due(), Some(now + PATIENCE));
         solitude.tried(now + PATIENCE, true);
@@ -175,30 +200,63 @@ mod tests {
     fn it_takes_the_address_that_its_seeds_are_reached_from() {
         let [wan, lan, other] = [10, 20, 30].map(|net| IpAddr::from([10, net, 0, 1]));
         assert_eq!(address(wan, [lan, other, lan]), Some(lan));
-        assert_eq!(address(wan, [lan, wan]), None, "some know it by the one that it has");
+        assert_eq!(
+            address(wan, [lan, wan]),
+            None,
+            "some know it by the one that it has"
+        );
         assert_eq!(address(wan, []), None);
     }
 
     #[test]
     fn it_names_whom_it_asked_and_what_to_look_at() {
-        let asked = |count: u8| (1..=count).map(|last| SocketAddr::from(([10, 78, 0, last], 8002))).collect();
-        let mut alone =
-            Alone { since: Instant::now(), asked: asked(2), silent: Vec::new(), own: ([10, 0, 2, 15], 8002).into() };
+        let asked = |count: u8| {
+            (1..=count)
+                .map(|last| SocketAddr::from(([10, 78, 0, last], 8002)))
+                .collect()
+        };
+        let mut alone = Alone {
+            since: Instant::now(),
+            asked: asked(2),
+            silent: Vec::new(),
+            own: ([10, 0, 2, 15], 8002).into(),
+        };
         let text = alone.to_string();
         let begin = "no member has answered: asked 10.78.0.1:8002, 10.78.0.2:8002 (UDP); this node pulls alone. ";
         assert!(text.starts_with(begin), "{text}");
         assert!(
-            ["10.0.2.15", "node.advertise", "8002/udp", "secret_file", "node.cluster"]
-                .iter()
-                .all(|what| text.contains(what)),
+            [
+                "10.0.2.15",
+                "node.advertise",
+                "8002/udp",
+                "secret_file",
+                "node.cluster"
+            ]
+            .iter()
+            .all(|what| text.contains(what)),
             "{text}"
         );
         alone.asked = asked(200);
-        assert!(alone.to_string().contains("10.78.0.8:8002 and 192 more (UDP)"), "{alone}");
-        alone = Alone { asked: asked(0), silent: vec!["the file /etc/darter/peers".to_owned()], ..alone };
+        assert!(
+            alone
+                .to_string()
+                .contains("10.78.0.8:8002 and 192 more (UDP)"),
+            "{alone}"
+        );
+        alone = Alone {
+            asked: asked(0),
+            silent: vec!["the file /etc/darter/peers".to_owned()],
+            ..alone
+        };
         let text = "no other member is known; discovery gets no address from the file /etc/darter/peers; this node pulls alone";
         assert_eq!(alone.to_string(), text);
         assert!(alone.is_amiss());
-        assert!(!Alone { silent: Vec::new(), ..alone }.is_amiss());
+        assert!(
+            !Alone {
+                silent: Vec::new(),
+                ..alone
+            }
+            .is_amiss()
+        );
     }
 }

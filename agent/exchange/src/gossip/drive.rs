@@ -80,7 +80,10 @@ fn now() -> Instant {
 /// How far an epoch, which is the time of a start, is ahead of this host's clock; none if that is no more than its grain.
 fn ahead_of_clock(epoch: u64) -> Option<Duration> {
     let start = UNIX_EPOCH.checked_add(Duration::from_millis(epoch))?;
-    start.duration_since(SystemTime::now()).ok().filter(|ahead| *ahead >= Duration::from_secs(1))
+    start
+        .duration_since(SystemTime::now())
+        .ok()
+        .filter(|ahead| *ahead >= Duration::from_secs(1))
 }
 
 enum Input {
@@ -127,8 +130,17 @@ impl Driver {
     }
 
     async fn select(&mut self) -> Input {
-        let due = [self.parts.membership.poll_timeout(), self.outbox.due(), self.leaves_at, self.solitude.due()];
-        let due = due.into_iter().flatten().min().unwrap_or_else(|| now() + IDLE);
+        let due = [
+            self.parts.membership.poll_timeout(),
+            self.outbox.due(),
+            self.leaves_at,
+            self.solitude.due(),
+        ];
+        let due = due
+            .into_iter()
+            .flatten()
+            .min()
+            .unwrap_or_else(|| now() + IDLE);
         tokio::select! {
             received = self.parts.socket.receive(self.buffer.as_mut_slice()) => match received {
                 Ok((length, from)) => Input::Datagram(length, from),
@@ -172,20 +184,29 @@ impl Driver {
     fn take_seeds(&mut self) {
         self.choose_address();
         let seeds = self.parts.seeds.take();
-        self.parts.metrics.seeds.set(i64::try_from(self.parts.seeds.found()).unwrap_or(i64::MAX));
+        self.parts
+            .metrics
+            .seeds
+            .set(i64::try_from(self.parts.seeds.found()).unwrap_or(i64::MAX));
         self.parts.membership.set_seeds(seeds, now());
     }
 
     /// Looks in which address families this host reaches others: networks come up late, and go.
     fn look_at_families(&mut self) {
         let now = now();
-        if self.families_at.is_some_and(|last| now.duration_since(last) < FAMILIES_INTERVAL) {
+        if self
+            .families_at
+            .is_some_and(|last| now.duration_since(last) < FAMILIES_INTERVAL)
+        {
             return;
         }
         self.families_at = Some(now);
         let own = self.parts.membership.me().gossip.ip();
         let [v4, v6] = route::leads_out();
-        let (v4, v6) = (v4 || own.is_ipv4(), self.parts.listen.is_ipv6() && (v6 || own.is_ipv6()));
+        let (v4, v6) = (
+            v4 || own.is_ipv4(),
+            self.parts.listen.is_ipv6() && (v6 || own.is_ipv6()),
+        );
         self.parts.membership.set_families(Families { v4, v6 });
     }
 
@@ -194,8 +215,15 @@ impl Driver {
         if !self.parts.may_move || self.solitude.since().is_none() {
             return;
         }
-        let named = self.parts.seeds.named().into_iter().map(|seed| seed.ip().to_canonical());
-        let heard = named.filter(|ip| ip.is_ipv4() || self.parts.listen.is_ipv6()).take(NAMED_MAX);
+        let named = self
+            .parts
+            .seeds
+            .named()
+            .into_iter()
+            .map(|seed| seed.ip().to_canonical());
+        let heard = named
+            .filter(|ip| ip.is_ipv4() || self.parts.listen.is_ipv6())
+            .take(NAMED_MAX);
         let present = self.parts.membership.me().gossip.ip();
         if let Some(ip) = alone::address(present, heard.filter_map(route::known_by)) {
             tracing::info!(%ip, instead_of = %present, "others are told the address that the seeds are reached from");
@@ -206,13 +234,22 @@ impl Driver {
     fn receive(&mut self, length: usize, from: SocketAddr, now: Instant) {
         self.handle(length, from, now);
         for _ in 1..BATCH {
-            let Some((length, from)) = self.parts.socket.try_receive(self.buffer.as_mut_slice()) else { return };
+            let Some((length, from)) = self.parts.socket.try_receive(self.buffer.as_mut_slice())
+            else {
+                return;
+            };
             self.handle(length, from, now);
         }
     }
 
     fn handle(&mut self, length: usize, from: SocketAddr, now: Instant) {
-        let Err(reason) = self.parts.membership.handle_datagram(from, &self.buffer[..length], now) else { return };
+        let Err(reason) = self
+            .parts
+            .membership
+            .handle_datagram(from, &self.buffer[..length], now)
+        else {
+            return;
+        };
         tracing::trace!(%from, %reason, "a gossip datagram was dropped");
         self.parts.metrics.dropped(match reason {
             DropReason::Malformed => metrics::DropReason::Malformed,
@@ -223,7 +260,10 @@ impl Driver {
         });
         if let DropReason::OtherCluster(_) = reason {
             self.foreign_count += 1;
-            if self.foreign_logged.is_none_or(|last| now.duration_since(last) >= FOREIGN_LOG_INTERVAL) {
+            if self
+                .foreign_logged
+                .is_none_or(|last| now.duration_since(last) >= FOREIGN_LOG_INTERVAL)
+            {
                 let count = std::mem::take(&mut self.foreign_count);
                 self.foreign_logged = Some(now);
                 let own = &self.parts.key;
@@ -236,7 +276,11 @@ impl Driver {
         while let Some(body) = self.outbox.pop(now()) {
             match self.parts.membership.publish(body) {
                 Ok(signed) => {
-                    self.parts.holdings.write().unwrap_or_else(PoisonError::into_inner).apply(&signed.event);
+                    self.parts
+                        .holdings
+                        .write()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .apply(&signed.event);
                 }
                 Err(error) => {
                     tracing::debug!(%error, "an event was not published");
@@ -256,7 +300,11 @@ impl Driver {
         }
         if roster_changed {
             let roster = self.parts.membership.roster();
-            self.parts.metrics.members.set(i64::try_from(roster.members.len()).unwrap_or(i64::MAX).saturating_add(1));
+            self.parts.metrics.members.set(
+                i64::try_from(roster.members.len())
+                    .unwrap_or(i64::MAX)
+                    .saturating_add(1),
+            );
             self.parts.roster.send_replace(Arc::new(roster));
         }
         while let Some((to, datagram)) = self.parts.membership.poll_transmit() {
@@ -266,7 +314,11 @@ impl Driver {
 
     /// Tells whether the roster has changed.
     fn learn(&mut self, news: &MembershipEvent) -> bool {
-        let mut holdings = self.parts.holdings.write().unwrap_or_else(PoisonError::into_inner);
+        let mut holdings = self
+            .parts
+            .holdings
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         match news {
             MembershipEvent::Up(member) => {
                 holdings.member_up(member.id);
@@ -284,7 +336,10 @@ impl Driver {
             MembershipEvent::Joined => {
                 match self.solitude.met(now()) {
                     Some(alone) => {
-                        tracing::info!(alone_s = alone.as_secs(), "joined the cluster: a member has answered")
+                        tracing::info!(
+                            alone_s = alone.as_secs(),
+                            "joined the cluster: a member has answered"
+                        )
                     }
                     None => tracing::info!("joined the cluster"),
                 }
@@ -306,7 +361,10 @@ impl Driver {
                          behind now; joining again"
                 ),
                 None => {
-                    tracing::warn!(epoch, "was declared dead, or another node advertises this address; joining again");
+                    tracing::warn!(
+                        epoch,
+                        "was declared dead, or another node advertises this address; joining again"
+                    );
                 }
             },
         }
@@ -322,7 +380,9 @@ impl Driver {
     /// Says that nobody answers, where others were looked for and it is time.
     fn complain(&mut self) {
         let now = now();
-        let Some(since) = self.solitude.since().filter(|_| self.solitude.is_due(now)) else { return };
+        let Some(since) = self.solitude.since().filter(|_| self.solitude.is_due(now)) else {
+            return;
+        };
         self.choose_address();
         let alone = Alone::new(since, &self.parts.seeds, self.parts.membership.me().gossip);
         if alone.is_amiss() {

@@ -17,7 +17,9 @@ use darter_swarm::liveness::{Awake, Packets};
 use darter_swarm::membership::MembershipEvent;
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
-use darter_tracker::{EventBody, Mark, NodeId, RegisterRequest, ServiceDownRequest, TaskId, TrackerError};
+use darter_tracker::{
+    EventBody, Mark, NodeId, RegisterRequest, ServiceDownRequest, TaskId, TrackerError,
+};
 use darter_transport::Transport;
 use lru::LruCache;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -53,10 +55,20 @@ pub struct HomeHandle {
 impl HomeHandle {
     /// Starts the loop that owns `home`, which knows what is in `store`. It ends when every handle is gone or it is aborted.
     #[must_use]
-    pub fn start(home: Home, store: Arc<Store>, peers: Option<(Arc<Gossip>, Transport)>) -> (Self, JoinHandle<()>) {
+    pub fn start(
+        home: Home,
+        store: Arc<Store>,
+        peers: Option<(Arc<Gossip>, Transport)>,
+    ) -> (Self, JoinHandle<()>) {
         let (sender, calls) = mpsc::channel(CALLS_MAX);
-        let handle = Self { calls: sender, pulse: Arc::default() };
-        (handle.clone(), tokio::spawn(run_home(home, store, peers, calls, handle.pulse)))
+        let handle = Self {
+            calls: sender,
+            pulse: Arc::default(),
+        };
+        (
+            handle.clone(),
+            tokio::spawn(run_home(home, store, peers, calls, handle.pulse)),
+        )
     }
 
     /// Whether this node stood still a moment ago.
@@ -71,9 +83,18 @@ impl HomeHandle {
 
     /// Answers a call of `from`.
     pub async fn call(&self, from: NodeId, call: Call) -> Reply {
-        let stopping = || Reply::Failed(TrackerError::Unreachable { reason: "the agent is stopping".to_owned() });
+        let stopping = || {
+            Reply::Failed(TrackerError::Unreachable {
+                reason: "the agent is stopping".to_owned(),
+            })
+        };
         let (reply, answer) = oneshot::channel();
-        if self.calls.send(HomeCall { from, call, reply }).await.is_err() {
+        if self
+            .calls
+            .send(HomeCall { from, call, reply })
+            .await
+            .is_err()
+        {
             return stopping();
         }
         answer.await.unwrap_or_else(|_| stopping())
@@ -88,8 +109,10 @@ async fn run_home(
     pulse: Arc<Mutex<Pulse>>,
 ) {
     let (gossip, transport) = peers.unzip();
-    let mut bridge =
-        gossip.as_ref().zip(transport.clone()).map(|(gossip, transport)| Bridge::new(transport, gossip.roster()));
+    let mut bridge = gossip
+        .as_ref()
+        .zip(transport.clone())
+        .map(|(gossip, transport)| Bridge::new(transport, gossip.roster()));
     // When to look around next, and whether anybody has called since the last time.
     let (mut next, mut called) = (Instant::now(), false);
     let mut packets = Packets::default();
@@ -177,13 +200,19 @@ impl Pulse {
 
 /// The next membership event; never, without gossip. A burst that overran the queue is survivable: leases lapse and
 /// callers complain about the dead.
-async fn next_event(events: &mut Option<tokio::sync::broadcast::Receiver<MembershipEvent>>) -> Option<MembershipEvent> {
+async fn next_event(
+    events: &mut Option<tokio::sync::broadcast::Receiver<MembershipEvent>>,
+) -> Option<MembershipEvent> {
     use tokio::sync::broadcast::error::RecvError;
-    let Some(receiver) = events else { return std::future::pending().await };
+    let Some(receiver) = events else {
+        return std::future::pending().await;
+    };
     loop {
         match receiver.recv().await {
             Ok(event) => return Some(event),
-            Err(RecvError::Lagged(missed)) => tracing::debug!(missed, "membership events were missed"),
+            Err(RecvError::Lagged(missed)) => {
+                tracing::debug!(missed, "membership events were missed")
+            }
             Err(RecvError::Closed) => break,
         }
     }
@@ -192,7 +221,9 @@ async fn next_event(events: &mut Option<tokio::sync::broadcast::Receiver<Members
 }
 
 async fn roster_change(roster: &mut Option<watch::Receiver<Arc<Roster>>>) -> Option<Arc<Roster>> {
-    let Some(receiver) = roster else { return std::future::pending().await };
+    let Some(receiver) = roster else {
+        return std::future::pending().await;
+    };
     if receiver.changed().await.is_err() {
         *roster = None;
         return std::future::pending().await;
@@ -218,20 +249,35 @@ impl Knowledge<'_> {
         if home.knows_holders(&task) {
             return;
         }
-        let own = self.store.find(&task).filter(|blob| blob.state().borrow().outcome == Outcome::Complete);
+        let own = self
+            .store
+            .find(&task)
+            .filter(|blob| blob.state().borrow().outcome == Outcome::Complete);
         let own = own.map(|own| (home.me(), QUARTERS_ALL, *own.geometry()));
-        let Some(gossip) = self.gossip else { return home.teach(task, own, now) };
+        let Some(gossip) = self.gossip else {
+            return home.teach(task, own, now);
+        };
         let holders = gossip.holders(&task);
         // Who asks has the length from the registry, which a member's word does not outweigh.
         let announced = gossip.geometry(&task);
-        let cut = request.geometry.or(announced).filter(|cut| announced.is_none_or(|announced| announced == *cut));
+        let cut = request
+            .geometry
+            .or(announced)
+            .filter(|cut| announced.is_none_or(|announced| announced == *cut));
         let me = home.me();
         let others = holders.iter().filter(|(node, _)| *node != me);
         let others = others.filter_map(|(node, quarters)| Some((*node, *quarters, cut?)));
         home.teach(task, own.into_iter().chain(others), now);
-        let recovering = self.lost.is_some_and(|lost| now.saturating_duration_since(lost) < RECOVERING);
-        let whole = holders.iter().any(|(_, quarters)| *quarters == QUARTERS_ALL);
-        let asked = self.asked.get(&task).is_some_and(|asked| now.saturating_duration_since(*asked) < times::GONE);
+        let recovering = self
+            .lost
+            .is_some_and(|lost| now.saturating_duration_since(lost) < RECOVERING);
+        let whole = holders
+            .iter()
+            .any(|(_, quarters)| *quarters == QUARTERS_ALL);
+        let asked = self
+            .asked
+            .get(&task)
+            .is_some_and(|asked| now.saturating_duration_since(*asked) < times::GONE);
         // Who reads a blob as a whole, or asks for nothing but a length, looks for no holders.
         let seeks = request.geometry.is_some() && !Mark::Whole.is_on(&request.runs);
         if seeks && own.is_none() && !whole && recovering && !asked {

@@ -23,7 +23,9 @@ pub(super) struct Outbox {
 /// What an event is about: a later one replaces one that still waits.
 fn subject(body: &EventBody) -> (u8, Option<TaskId>) {
     match body {
-        EventBody::Start { task } | EventBody::Progress { task, .. } | EventBody::Remove { task } => (0, Some(*task)),
+        EventBody::Start { task }
+        | EventBody::Progress { task, .. }
+        | EventBody::Remove { task } => (0, Some(*task)),
         EventBody::Length { task, .. } => (1, Some(*task)),
         EventBody::Recover { task } => (2, *task),
     }
@@ -31,18 +33,30 @@ fn subject(body: &EventBody) -> (u8, Option<TaskId>) {
 
 impl Outbox {
     pub(super) fn new(now: Instant) -> Self {
-        Self { waiting: VecDeque::new(), tokens: BURST, filled: now }
+        Self {
+            waiting: VecDeque::new(),
+            tokens: BURST,
+            filled: now,
+        }
     }
 
     /// Queues an event; returns the one that was dropped for it, if any.
     pub(super) fn push(&mut self, body: EventBody) -> Option<EventBody> {
         let about = subject(&body);
-        if let Some(stale) = self.waiting.iter_mut().find(|waiting| subject(waiting) == about) {
+        if let Some(stale) = self
+            .waiting
+            .iter_mut()
+            .find(|waiting| subject(waiting) == about)
+        {
             *stale = body;
             return None;
         }
         self.waiting.push_back(body);
-        if self.waiting.len() > WAITING_MAX { self.waiting.pop_front() } else { None }
+        if self.waiting.len() > WAITING_MAX {
+            self.waiting.pop_front()
+        } else {
+            None
+        }
     }
 
     /// The next event that may be said now.
@@ -106,13 +120,25 @@ mod tests {
         let mut outbox = Outbox::new(now);
         outbox.push(EventBody::Start { task: task(0) });
         outbox.push(EventBody::Recover { task: None });
-        outbox.push(EventBody::Progress { task: task(0), quarters: 4 });
-        assert_eq!(outbox.pop(now), Some(EventBody::Progress { task: task(0), quarters: 4 }));
+        outbox.push(EventBody::Progress {
+            task: task(0),
+            quarters: 4,
+        });
+        assert_eq!(
+            outbox.pop(now),
+            Some(EventBody::Progress {
+                task: task(0),
+                quarters: 4
+            })
+        );
         assert_eq!(outbox.pop(now), Some(EventBody::Recover { task: None }));
         assert_eq!((outbox.pop(now), outbox.due()), (None, None));
         for number in 0..WAITING_MAX as u16 {
             assert_eq!(outbox.push(EventBody::Start { task: task(number) }), None);
         }
-        assert_eq!(outbox.push(EventBody::Start { task: task(999) }), Some(EventBody::Start { task: task(0) }));
+        assert_eq!(
+            outbox.push(EventBody::Start { task: task(999) }),
+            Some(EventBody::Start { task: task(0) })
+        );
     }
 }

@@ -17,19 +17,29 @@ pub(super) struct Socket {
 
 impl Socket {
     pub(super) fn bind(listen: SocketAddr) -> io::Result<Self> {
-        let socket = socket2::Socket::new(Domain::for_address(listen), Type::DGRAM, Some(Protocol::UDP))?;
+        let socket = socket2::Socket::new(
+            Domain::for_address(listen),
+            Type::DGRAM,
+            Some(Protocol::UDP),
+        )?;
         if listen.is_ipv6() && listen.ip().is_unspecified() {
             socket.set_only_v6(false)?;
         }
         // The kernel silently gives less than asked for; a refusal is no reason not to run either.
-        for result in [socket.set_recv_buffer_size(BUFFER_BYTES), socket.set_send_buffer_size(BUFFER_BYTES)] {
+        for result in [
+            socket.set_recv_buffer_size(BUFFER_BYTES),
+            socket.set_send_buffer_size(BUFFER_BYTES),
+        ] {
             if let Err(error) = result {
                 tracing::debug!(%error, "the gossip socket keeps its small buffers");
             }
         }
         socket.set_nonblocking(true)?;
         socket.bind(&listen.into())?;
-        Ok(Self { udp: UdpSocket::from_std(socket.into())?, v6: listen.is_ipv6() })
+        Ok(Self {
+            udp: UdpSocket::from_std(socket.into())?,
+            v6: listen.is_ipv6(),
+        })
     }
 
     pub(super) fn local_addr(&self) -> io::Result<SocketAddr> {

@@ -33,13 +33,22 @@ fn start(cluster: &str, number: u8, seeds: BTreeSet<SocketAddr>) -> Node {
     let (id, metrics) = (node.id(), Arc::new(Metrics::default()));
     let (seeds, followed) = watch::channel(seeds);
     let gossip = Gossip::start(&settings, keys, node, followed, metrics.clone()).unwrap();
-    Node { gossip, id, metrics, seeds }
+    Node {
+        gossip,
+        id,
+        metrics,
+        seeds,
+    }
 }
 
 async fn until(node: &Node, what: &str, done: impl Fn(&Roster) -> bool) {
     let mut roster = node.gossip.roster();
     let waited = tokio::time::timeout(PATIENCE, roster.wait_for(|roster| done(roster))).await;
-    assert!(waited.is_ok_and(|seen| seen.is_ok()), "{what}: {:?}", node.gossip.roster().borrow());
+    assert!(
+        waited.is_ok_and(|seen| seen.is_ok()),
+        "{what}: {:?}",
+        node.gossip.roster().borrow()
+    );
 }
 
 /// Waits for an event to arrive and for what it changes.
@@ -67,20 +76,31 @@ async fn five_nodes_meet_talk_and_part() {
             view == all
         })
         .await;
-        assert_eq!((node.metrics.members.get(), node.metrics.members_lost.get()), (5, 0));
+        assert_eq!(
+            (node.metrics.members.get(), node.metrics.members_lost.get()),
+            (5, 0)
+        );
     }
     let peer = nodes[0].gossip.roster().borrow().members[&nodes[3].id].peer;
     assert_eq!(peer, "127.0.0.1:1004".parse().unwrap());
 
     let task = TaskId::blob(Digest::Sha256([7; 32]));
     let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
-    nodes[2].gossip.publish(EventBody::Length { task, geometry });
-    nodes[2].gossip.publish(EventBody::Progress { task, quarters: 4 });
+    nodes[2]
+        .gossip
+        .publish(EventBody::Length { task, geometry });
+    nodes[2]
+        .gossip
+        .publish(EventBody::Progress { task, quarters: 4 });
     for node in [0, 1, 3, 4].map(|at| &nodes[at]) {
         until_heard(node, |gossip| gossip.holders(&task) == [(nodes[2].id, 4)]).await;
         until_heard(node, |gossip| gossip.geometry(&task) == Some(geometry)).await;
     }
-    assert_eq!(nodes[2].gossip.holders(&task), [], "the others', not one's own");
+    assert_eq!(
+        nodes[2].gossip.holders(&task),
+        [],
+        "the others', not one's own"
+    );
 
     let leaver = nodes.remove(2);
     let began = tokio::time::Instant::now();
@@ -88,18 +108,36 @@ async fn five_nodes_meet_talk_and_part() {
     assert!(began.elapsed() < LEAVE_TIMEOUT);
     leaver.gossip.leave().await;
     for node in &nodes {
-        until(node, "departure", |roster| !roster.members.contains_key(&leaver.id)).await;
+        until(node, "departure", |roster| {
+            !roster.members.contains_key(&leaver.id)
+        })
+        .await;
         assert_eq!(node.gossip.holders(&task), []);
-        assert_eq!((node.metrics.members.get(), node.metrics.members_lost.get()), (4, 1));
+        assert_eq!(
+            (node.metrics.members.get(), node.metrics.members_lost.get()),
+            (4, 1)
+        );
     }
 }
 
 #[tokio::test]
 async fn seeds_are_followed_and_ones_own_address_is_ignored() {
-    let (first, second) = (start("lab", 1, BTreeSet::new()), start("lab", 2, BTreeSet::new()));
-    second.seeds.send_replace(BTreeSet::from([second.gossip.local_addr(), first.gossip.local_addr()]));
-    until(&first, "joined", |roster| roster.members.contains_key(&second.id)).await;
-    until(&second, "joined", |roster| roster.members.contains_key(&first.id)).await;
+    let (first, second) = (
+        start("lab", 1, BTreeSet::new()),
+        start("lab", 2, BTreeSet::new()),
+    );
+    second.seeds.send_replace(BTreeSet::from([
+        second.gossip.local_addr(),
+        first.gossip.local_addr(),
+    ]));
+    until(&first, "joined", |roster| {
+        roster.members.contains_key(&second.id)
+    })
+    .await;
+    until(&second, "joined", |roster| {
+        roster.members.contains_key(&first.id)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -118,7 +156,9 @@ async fn another_cluster_is_counted_and_stays_outside() {
 }
 
 fn metrics_label() -> darter_common::metrics::DropLabel {
-    darter_common::metrics::DropLabel { reason: darter_common::metrics::DropReason::OtherCluster }
+    darter_common::metrics::DropLabel {
+        reason: darter_common::metrics::DropReason::OtherCluster,
+    }
 }
 
 #[tokio::test]
@@ -135,8 +175,16 @@ async fn a_taken_address_is_an_error() {
         zone: 0,
     };
     let (_, seeds) = watch::channel(BTreeSet::<SocketAddr>::new());
-    let start =
-        |settings: &Settings| Gossip::start(settings, keys.clone(), node.clone(), seeds.clone(), Arc::default()).err();
+    let start = |settings: &Settings| {
+        Gossip::start(
+            settings,
+            keys.clone(),
+            node.clone(),
+            seeds.clone(),
+            Arc::default(),
+        )
+        .err()
+    };
     assert!(matches!(start(&settings), Some(GossipError::Bind { .. })));
     settings.advertise = "0.0.0.0".parse().unwrap();
     assert!(matches!(start(&settings), Some(GossipError::Advertise(_))));
@@ -159,13 +207,21 @@ impl Write for Log {
 impl Log {
     fn capture(&self) -> tracing::subscriber::DefaultGuard {
         let log = self.clone();
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || log.clone()).finish();
+        let subscriber = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_writer(move || log.clone())
+            .finish();
         tracing::subscriber::set_default(subscriber)
     }
 
     fn lines_with(&self, text: &str) -> Vec<String> {
         let bytes = self.0.lock().unwrap().clone();
-        String::from_utf8(bytes).unwrap().lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
+        String::from_utf8(bytes)
+            .unwrap()
+            .lines()
+            .filter(|line| line.contains(text))
+            .map(str::to_owned)
+            .collect()
     }
 }
 
@@ -179,7 +235,10 @@ async fn a_node_that_nobody_answers_says_so_seldom_and_once_when_it_is_over() {
     let node = start("lab", 1, BTreeSet::from([asked]));
     let begin = tokio::time::Instant::now();
     let alone = node.gossip.alone().unwrap();
-    assert_eq!((alone.asked, alone.silent), (BTreeSet::from([asked]), Vec::new()));
+    assert_eq!(
+        (alone.asked, alone.silent),
+        (BTreeSet::from([asked]), Vec::new())
+    );
     let complaint = format!("no member has answered: asked {asked} (UDP)");
     for (minutes, said) in [(0, 0), (1, 1), (29, 1), (31, 2), (89, 2), (91, 3)] {
         tokio::time::sleep_until(begin + Duration::from_secs(5 + 60 * minutes)).await;
@@ -188,9 +247,17 @@ async fn a_node_that_nobody_answers_says_so_seldom_and_once_when_it_is_over() {
         assert!(lines.iter().all(|line| line.contains("WARN")));
     }
     let other = start("lab", 2, BTreeSet::from([node.gossip.local_addr()]));
-    until(&node, "joined", |roster| roster.members.contains_key(&other.id)).await;
+    until(&node, "joined", |roster| {
+        roster.members.contains_key(&other.id)
+    })
+    .await;
     assert_eq!(node.gossip.alone(), None);
-    assert_eq!(log.lines_with("a member has answered").len(), 1, "{:#?}", log.lines_with(""));
+    assert_eq!(
+        log.lines_with("a member has answered").len(),
+        1,
+        "{:#?}",
+        log.lines_with("")
+    );
 }
 
 #[tokio::test(start_paused = true)]

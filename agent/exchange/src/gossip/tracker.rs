@@ -16,8 +16,9 @@ use darter_swarm::rendezvous;
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Open, Reply};
 use darter_tracker::{
-    ClientErrorRequest, NodeId, PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse,
-    ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, TaskId, Tracker, TrackerError,
+    ClientErrorRequest, NodeId, PullPieceRequest, PullPieceResponse, RegisterRequest,
+    RegisterResponse, ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, TaskId, Tracker,
+    TrackerError,
 };
 use darter_transport::{Peer, Transport};
 use tokio::sync::watch;
@@ -49,7 +50,14 @@ impl GossipTracker {
         peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        Self { me, home, peers, silence: Mutex::default(), isolation: watch::Sender::default(), metrics }
+        Self {
+            me,
+            home,
+            peers,
+            silence: Mutex::default(),
+            isolation: watch::Sender::default(),
+            metrics,
+        }
     }
 
     /// Where a member takes piece requests; `None` if gossip does not know it.
@@ -57,14 +65,21 @@ impl GossipTracker {
     pub fn peer(&self, node: NodeId) -> Option<Peer> {
         let (_, roster) = self.peers.as_ref()?;
         let roster = roster.borrow();
-        roster.members.get(&node).map(|member: &Member| Peer { id: node, addr: member.peer })
+        roster.members.get(&node).map(|member: &Member| Peer {
+            id: node,
+            addr: member.peer,
+        })
     }
 
     /// The members to ask about a task, best first. This node is always among them: it is its own last resort.
     /// Members that did not answer lately are left out. Nobody is asked while this node isolates itself.
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<NodeId> {
-        if self.is_isolated() { Vec::new() } else { self.homes_if_reached(task) }
+        if self.is_isolated() {
+            Vec::new()
+        } else {
+            self.homes_if_reached(task)
+        }
     }
 
     /// The same for a node that may be isolated.
@@ -75,7 +90,8 @@ impl GossipTracker {
             let (roster, silence, now) = (roster.borrow(), lock(&self.silence), Instant::now());
             members.push((self.me, roster.me.role));
             let others = roster.members.values();
-            let others = others.filter(|member| !silence.has(member.id, |member| self.received(member), now));
+            let others = others
+                .filter(|member| !silence.has(member.id, |member| self.received(member), now));
             members.extend(others.map(|member| (member.id, member.role)));
         }
         rendezvous::homes(self.me, rendezvous::order(task, members))
@@ -84,10 +100,20 @@ impl GossipTracker {
     /// Connects to the homes of tasks that may be asked for soon, so that the first call needs no handshake. Says nothing about
     /// the tasks; a home that does not answer is found out by the calls.
     pub async fn prepare(&self, tasks: &[TaskId]) {
-        let Some((transport, _)) = &self.peers else { return };
-        let homes = tasks.iter().take(PREPARED_MAX).filter_map(|task| self.homes(task).first().copied());
-        let unknown: BTreeSet<NodeId> = homes.filter(|home| *home != self.me && self.received(*home) == 0).collect();
-        let dials = unknown.into_iter().filter_map(|home| self.peer(home)).map(|peer| transport.open(peer));
+        let Some((transport, _)) = &self.peers else {
+            return;
+        };
+        let homes = tasks
+            .iter()
+            .take(PREPARED_MAX)
+            .filter_map(|task| self.homes(task).first().copied());
+        let unknown: BTreeSet<NodeId> = homes
+            .filter(|home| *home != self.me && self.received(*home) == 0)
+            .collect();
+        let dials = unknown
+            .into_iter()
+            .filter_map(|home| self.peer(home))
+            .map(|peer| transport.open(peer));
         for dialled in futures_util::future::join_all(dials).await {
             if let Err(error) = dialled {
                 tracing::debug!(%error, "no connection to a home yet");
@@ -114,10 +140,15 @@ impl GossipTracker {
         }
         // Who has left, or never was a member, does not answer anybody.
         let (others, port) = match self.peers.as_ref().map(|(_, roster)| roster.borrow()) {
-            Some(roster) if roster.members.contains_key(&node) => (roster.members.len(), roster.me.peer.port()),
+            Some(roster) if roster.members.contains_key(&node) => {
+                (roster.members.len(), roster.me.peer.port())
+            }
             _ => return,
         };
-        if self.isolation.send_if_modified(|isolation| isolation.failed(node, others, Instant::now())) {
+        if self
+            .isolation
+            .send_if_modified(|isolation| isolation.failed(node, others, Instant::now()))
+        {
             self.metrics.isolations.inc();
             tracing::warn!(
                 others,
@@ -155,7 +186,11 @@ impl GossipTracker {
         let mut isolation = self.isolation.subscribe();
         let isolated = |isolation: &Isolation| isolation.is_isolated(Instant::now());
         // The sender is this tracker's own.
-        while let Ok(Some(until)) = isolation.wait_for(isolated).await.map(|isolation| isolation.until()) {
+        while let Ok(Some(until)) = isolation
+            .wait_for(isolated)
+            .await
+            .map(|isolation| isolation.until())
+        {
             let answered = isolation.wait_for(|isolation| isolation.until() != Some(until));
             // A second term may have begun meanwhile.
             let _ = tokio::time::timeout_at(until.into(), answered).await;
@@ -193,18 +228,26 @@ impl GossipTracker {
 
     /// Packets that have come from a member.
     fn received(&self, node: NodeId) -> u64 {
-        self.peers.as_ref().map_or(0, |(transport, _)| transport.received(node))
+        self.peers
+            .as_ref()
+            .map_or(0, |(transport, _)| transport.received(node))
     }
 
     /// Waits for what a member was asked for as long as something comes from it.
-    async fn while_alive<T>(&self, node: NodeId, asked: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    async fn while_alive<T>(
+        &self,
+        node: NodeId,
+        asked: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
         let received = || self.received(node);
         let (begin, mut before) = (Instant::now(), received());
         tokio::pin!(asked);
         loop {
             match tokio::time::timeout(times::GONE, &mut asked).await {
                 Ok(outcome) => return outcome,
-                Err(_) if begin.elapsed() < times::TIMEOUT && received() != before => before = received(),
+                Err(_) if begin.elapsed() < times::TIMEOUT && received() != before => {
+                    before = received()
+                }
                 Err(_) => return Err("no answer in time".to_owned()),
             }
         }
@@ -236,7 +279,13 @@ struct Verdict<'a> {
 
 impl<'a> Verdict<'a> {
     fn pending(tracker: &'a GossipTracker, node: NodeId) -> Self {
-        Self { tracker, node, since: Instant::now(), received: tracker.received(node), over: false }
+        Self {
+            tracker,
+            node,
+            since: Instant::now(),
+            received: tracker.received(node),
+            over: false,
+        }
     }
 }
 
@@ -251,18 +300,28 @@ impl Drop for Verdict<'_> {
 
 /// A home that answers another question than the asked one.
 fn confused<T>() -> Result<T, TrackerError> {
-    Err(TrackerError::Unreachable { reason: "the answer does not fit the call".to_owned() })
+    Err(TrackerError::Unreachable {
+        reason: "the answer does not fit the call".to_owned(),
+    })
 }
 
 impl Tracker for GossipTracker {
-    async fn register(&self, node: NodeId, request: RegisterRequest) -> Result<RegisterResponse, TrackerError> {
+    async fn register(
+        &self,
+        node: NodeId,
+        request: RegisterRequest,
+    ) -> Result<RegisterResponse, TrackerError> {
         match self.call(node, Call::Register(request)).await? {
             Reply::Registered(response) => Ok(response),
             _ => confused(),
         }
     }
 
-    async fn pull_piece(&self, node: NodeId, request: PullPieceRequest) -> Result<PullPieceResponse, TrackerError> {
+    async fn pull_piece(
+        &self,
+        node: NodeId,
+        request: PullPieceRequest,
+    ) -> Result<PullPieceResponse, TrackerError> {
         match self.call(node, Call::PullPiece(request)).await? {
             Reply::Pulled(response) => Ok(response),
             _ => confused(),
@@ -280,14 +339,22 @@ impl Tracker for GossipTracker {
         }
     }
 
-    async fn service_down(&self, node: NodeId, request: ServiceDownRequest) -> Result<(), TrackerError> {
+    async fn service_down(
+        &self,
+        node: NodeId,
+        request: ServiceDownRequest,
+    ) -> Result<(), TrackerError> {
         match self.call(node, Call::ServiceDown(request)).await? {
             Reply::Done => Ok(()),
             _ => confused(),
         }
     }
 
-    async fn report_error(&self, node: NodeId, request: ClientErrorRequest) -> Result<(), TrackerError> {
+    async fn report_error(
+        &self,
+        node: NodeId,
+        request: ClientErrorRequest,
+    ) -> Result<(), TrackerError> {
         match self.call(node, Call::ReportError(request)).await? {
             Reply::Done => Ok(()),
             _ => confused(),

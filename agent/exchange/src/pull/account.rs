@@ -23,7 +23,10 @@ pub(crate) struct Inflow {
 
 impl Inflow {
     pub(super) fn new(limits: &Arc<RateLimits>) -> Arc<Self> {
-        Arc::new(Self { account: Account::default(), limit: limits.task() })
+        Arc::new(Self {
+            account: Account::default(),
+            limit: limits.task(),
+        })
     }
 }
 
@@ -79,7 +82,10 @@ pub struct Received {
 impl Account {
     pub(super) fn received(&self) -> Received {
         let got = lock(&self.0);
-        Received { from_peers: got.peers.values().sum(), from_source: got.registry }
+        Received {
+            from_peers: got.peers.values().sum(),
+            from_source: got.registry,
+        }
     }
 
     pub(super) fn add_peer(&self, peer: NodeId, bytes: u64) {
@@ -91,7 +97,13 @@ impl Account {
     }
 
     /// What is to be said at the end.
-    pub(super) fn close(&self, repository: String, length: u64, took: Duration, reason: Option<Reason>) -> Statement {
+    pub(super) fn close(
+        &self,
+        repository: String,
+        length: u64,
+        took: Duration,
+        reason: Option<Reason>,
+    ) -> Statement {
         let got = lock(&self.0).clone();
         let reason = reason.filter(|_| got.registry > 0);
         Statement {
@@ -142,7 +154,12 @@ pub(super) struct Statement {
 
 impl Statement {
     /// The same to be kept.
-    pub(super) fn ended(&self, task: &TaskId, name: String, outcome: &Result<(), PullError>) -> Ended {
+    pub(super) fn ended(
+        &self,
+        task: &TaskId,
+        name: String,
+        outcome: &Result<(), PullError>,
+    ) -> Ended {
         Ended {
             task: task.to_string(),
             what: self.repository.clone(),
@@ -166,9 +183,18 @@ impl Statement {
             ("darter.bytes_from_peers", self.peer_bytes.into()),
             ("darter.bytes_from_registry", self.registry_bytes.into()),
         ];
-        facts.extend(self.reason.map(|reason| ("darter.reason", reason.to_string().into())));
+        facts.extend(
+            self.reason
+                .map(|reason| ("darter.reason", reason.to_string().into())),
+        );
         let error = outcome.as_ref().err().map(ToString::to_string);
-        Work { name: "pull", side: Side::Own, took: self.took, facts, error }
+        Work {
+            name: "pull",
+            side: Side::Own,
+            took: self.took,
+            facts,
+            error,
+        }
     }
 
     /// Says it, as one line for people and as fields for machines.
@@ -197,8 +223,18 @@ impl Statement {
 
 impl fmt::Display for Statement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} in {:.1} s: ", self.repository, Size(self.length), self.took.as_secs_f64())?;
-        let peers = if self.peers == 1 { "1 peer".to_owned() } else { format!("{} peers", self.peers) };
+        write!(
+            f,
+            "{} {} in {:.1} s: ",
+            self.repository,
+            Size(self.length),
+            self.took.as_secs_f64()
+        )?;
+        let peers = if self.peers == 1 {
+            "1 peer".to_owned()
+        } else {
+            format!("{} peers", self.peers)
+        };
         let all = self.peer_bytes + self.registry_bytes;
         match (self.peer_bytes, self.registry_bytes) {
             (0, 0) => f.write_str("nothing was fetched")?,
@@ -207,10 +243,15 @@ impl fmt::Display for Statement {
             (from_peers, _) => {
                 // Neither share is said to be nothing, or all.
                 let share = (from_peers * 100 / all).clamp(1, 99);
-                write!(f, "{share} % from {peers}, {} % from the registry", 100 - share)?;
+                write!(
+                    f,
+                    "{share} % from {peers}, {} % from the registry",
+                    100 - share
+                )?;
             }
         }
-        self.reason.map_or(Ok(()), |reason| write!(f, " ({reason})"))
+        self.reason
+            .map_or(Ok(()), |reason| write!(f, " ({reason})"))
     }
 }
 
@@ -226,7 +267,14 @@ mod tests {
             account.add_peer(NodeId::from_bytes([peer; 16]), *bytes);
         }
         account.add_registry(registry);
-        account.close("app/b".to_owned(), 40 * MIB, Duration::from_millis(940), reason).to_string()
+        account
+            .close(
+                "app/b".to_owned(),
+                40 * MIB,
+                Duration::from_millis(940),
+                reason,
+            )
+            .to_string()
     }
 
     #[test]
@@ -235,13 +283,36 @@ mod tests {
         for (peers, registry, reason, rest) in [
             (&[20 * MIB, 20 * MIB][..], 0, None, "100 % from 2 peers"),
             (&[40 * MIB], 0, slow, "100 % from 1 peer"),
-            (&[30 * MIB], 10 * MIB, slow, "75 % from 1 peer, 25 % from the registry (peers were slow)"),
-            (&[40 * MIB], 1, None, "99 % from 1 peer, 1 % from the registry"),
-            (&[1], 40 * MIB, None, "1 % from 1 peer, 99 % from the registry"),
-            (&[], 40 * MIB, Some(Reason::Alone), "100 % from the registry (no other member is known)"),
+            (
+                &[30 * MIB],
+                10 * MIB,
+                slow,
+                "75 % from 1 peer, 25 % from the registry (peers were slow)",
+            ),
+            (
+                &[40 * MIB],
+                1,
+                None,
+                "99 % from 1 peer, 1 % from the registry",
+            ),
+            (
+                &[1],
+                40 * MIB,
+                None,
+                "1 % from 1 peer, 99 % from the registry",
+            ),
+            (
+                &[],
+                40 * MIB,
+                Some(Reason::Alone),
+                "100 % from the registry (no other member is known)",
+            ),
             (&[], 0, None, "nothing was fetched"),
         ] {
-            assert_eq!(said(peers, registry, reason), format!("app/b 40.0 MiB in 0.9 s: {rest}"));
+            assert_eq!(
+                said(peers, registry, reason),
+                format!("app/b 40.0 MiB in 0.9 s: {rest}")
+            );
         }
     }
 

@@ -59,7 +59,10 @@ struct Claims {
 /// For how long a client's token is still good, where that can be read: most registries give JSON web tokens (RFC 7519).
 pub(super) fn expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    let claims = token.split('.').nth(1).filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
+    let claims = token
+        .split('.')
+        .nth(1)
+        .filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
     let claims: Claims = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
     let end = UNIX_EPOCH.checked_add(Duration::from_secs(claims.exp))?;
     Some(end.duration_since(now).unwrap_or_default())
@@ -71,34 +74,54 @@ mod tests {
     use super::*;
 
     fn headers(authorization: &str) -> HeaderMap {
-        [(AUTHORIZATION, authorization.parse().unwrap())].into_iter().collect()
+        [(AUTHORIZATION, authorization.parse().unwrap())]
+            .into_iter()
+            .collect()
     }
 
     #[test]
     fn the_latest_headers_count_for_their_own_repository_alone() {
         let (admitted, now) = (Admitted::default(), Instant::now());
-        let client = |registry: &str, repository: &str, token: &str| Client::new(registry, repository, &headers(token));
+        let client = |registry: &str, repository: &str, token: &str| {
+            Client::new(registry, repository, &headers(token))
+        };
         let asked = client("https://r", "a", "Bearer old");
         admitted.note(&asked, now);
-        for other in [client("https://r", "b", "Bearer b"), client("https://s", "a", "Bearer s")] {
+        for other in [
+            client("https://r", "b", "Bearer b"),
+            client("https://s", "a", "Bearer s"),
+        ] {
             admitted.note(&other, now);
         }
         assert_eq!(admitted.latest(&asked, now), Some(asked.clone()));
         let fresh = client("https://r", "a", "Bearer new");
         admitted.note(&fresh, now);
         assert_eq!(admitted.latest(&asked, now), Some(fresh));
-        assert_eq!(admitted.latest(&client("https://r", "c", "Bearer old"), now), None);
+        assert_eq!(
+            admitted.latest(&client("https://r", "c", "Bearer old"), now),
+            None
+        );
         assert_eq!(admitted.latest(&asked, now + USED_FOR), None);
     }
 
     #[test]
     fn a_token_tells_when_it_ends() {
         let now = UNIX_EPOCH + Duration::from_secs(1000);
-        let token = |claims: &str| headers(&format!("Bearer e30.{}.sig", URL_SAFE_NO_PAD.encode(claims)));
+        let token = |claims: &str| {
+            headers(&format!(
+                "Bearer e30.{}.sig",
+                URL_SAFE_NO_PAD.encode(claims)
+            ))
+        };
         let left = |headers: &HeaderMap| expires_in(headers, now).map(|left| left.as_secs());
         assert_eq!(left(&token(r#"{"exp":1300,"sub":"x"}"#)), Some(300));
         assert_eq!(left(&token(r#"{"exp":900}"#)), Some(0));
-        for silent in [token("{}"), token(r#"{"exp":-1}"#), headers("Bearer opaque"), headers("Basic YTpi")] {
+        for silent in [
+            token("{}"),
+            token(r#"{"exp":-1}"#),
+            headers("Bearer opaque"),
+            headers("Basic YTpi"),
+        ] {
             assert_eq!(left(&silent), None);
         }
         assert_eq!(left(&HeaderMap::new()), None);

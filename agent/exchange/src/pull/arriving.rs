@@ -54,15 +54,30 @@ impl Arriving {
             *count += 1;
             number = *count;
         });
-        lock(&self.pieces).insert(piece, Coming { arrival: number, parts: Vec::new(), untold: 0, told: None });
-        Arrival { all: self, piece, number }
+        lock(&self.pieces).insert(
+            piece,
+            Coming {
+                arrival: number,
+                parts: Vec::new(),
+                untold: 0,
+                told: None,
+            },
+        );
+        Arrival {
+            all: self,
+            piece,
+            number,
+        }
     }
 
     /// Waits for what comes of `piece` from the byte `at` of it on, for as long as it takes.
     pub(super) async fn after(&self, piece: PieceIndex, at: u64) -> Bytes {
         let mut come = self.come.subscribe();
         loop {
-            if let Some(bytes) = lock(&self.pieces).get(&piece).and_then(|it| following(&it.parts, at)) {
+            if let Some(bytes) = lock(&self.pieces)
+                .get(&piece)
+                .and_then(|it| following(&it.parts, at))
+            {
                 return bytes;
             }
             if come.changed().await.is_err() {
@@ -77,12 +92,19 @@ impl Arrival<'_> {
     /// More of the piece has come. Who waits is told of it, but not of each few bytes where they come fast.
     pub(super) fn part(&self, bytes: &Bytes) {
         let mut pieces = lock(&self.all.pieces);
-        let Some(coming) = pieces.get_mut(&self.piece).filter(|it| it.arrival == self.number) else { return };
+        let Some(coming) = pieces
+            .get_mut(&self.piece)
+            .filter(|it| it.arrival == self.number)
+        else {
+            return;
+        };
         coming.parts.push(bytes.clone());
         coming.untold += bytes.len();
         let now = Instant::now();
         if coming.untold >= TOLD_BYTES
-            || coming.told.is_none_or(|told| now.saturating_duration_since(told) >= TOLD_AGAIN)
+            || coming
+                .told
+                .is_none_or(|told| now.saturating_duration_since(told) >= TOLD_AGAIN)
         {
             (coming.untold, coming.told) = (0, Some(now));
             drop(pieces);
@@ -94,7 +116,10 @@ impl Arrival<'_> {
 impl Drop for Arrival<'_> {
     fn drop(&mut self) {
         let mut pieces = lock(&self.all.pieces);
-        if pieces.get(&self.piece).is_some_and(|it| it.arrival == self.number) {
+        if pieces
+            .get(&self.piece)
+            .is_some_and(|it| it.arrival == self.number)
+        {
             pieces.remove(&self.piece);
         }
     }
@@ -131,8 +156,14 @@ mod tests {
             arrival.part(&Bytes::from("cde"));
         };
         assert_eq!(tokio::join!(waits, comes).0, Bytes::from("cde"));
-        assert_eq!(arriving.after(piece, 1).now_or_never(), Some(Bytes::from("b")));
-        assert_eq!(arriving.after(piece, 4).now_or_never(), Some(Bytes::from("e")));
+        assert_eq!(
+            arriving.after(piece, 1).now_or_never(),
+            Some(Bytes::from("b"))
+        );
+        assert_eq!(
+            arriving.after(piece, 4).now_or_never(),
+            Some(Bytes::from("e"))
+        );
         assert_eq!(arriving.after(piece, 5).now_or_never(), None);
         assert_eq!(arriving.after(PieceIndex(4), 0).now_or_never(), None);
         drop(arrival);
@@ -169,10 +200,16 @@ mod tests {
         second.part(&Bytes::from("abc"));
         first.part(&Bytes::from("ef"));
         drop(first);
-        assert_eq!(arriving.after(piece, 2).now_or_never(), Some(Bytes::from("c")));
+        assert_eq!(
+            arriving.after(piece, 2).now_or_never(),
+            Some(Bytes::from("c"))
+        );
         assert_eq!(arriving.after(piece, 3).now_or_never(), None);
         second.part(&Bytes::from("d"));
-        assert_eq!(arriving.after(piece, 3).now_or_never(), Some(Bytes::from("d")));
+        assert_eq!(
+            arriving.after(piece, 3).now_or_never(),
+            Some(Bytes::from("d"))
+        );
         drop(second);
         assert_eq!(arriving.after(piece, 0).now_or_never(), None);
     }

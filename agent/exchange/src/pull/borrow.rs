@@ -37,7 +37,14 @@ impl Borrowing {
     /// For the pulls of this node.
     pub fn new(flights: Arc<Flights>) -> Self {
         let limit = RateLimit::following(Arc::new(AtomicU64::new(READ_RATE)));
-        Self { flights, limit, left: Vec::new(), refused: BTreeSet::new(), began: SystemTime::now(), trouble: None }
+        Self {
+            flights,
+            limit,
+            left: Vec::new(),
+            refused: BTreeSet::new(),
+            began: SystemTime::now(),
+            trouble: None,
+        }
     }
 
     /// Waits until another blob can be given to others: for ever if there is no runtime.
@@ -61,9 +68,15 @@ impl Borrowing {
     async fn look(&mut self) {
         let store = self.flights.context.store.clone();
         // It fails only when the runtime is shutting down.
-        let Ok((found, unreadable)) = tokio::task::spawn_blocking(move || store.lent()).await else { return };
+        let Ok((found, unreadable)) = tokio::task::spawn_blocking(move || store.lent()).await
+        else {
+            return;
+        };
         let trouble = unreadable.map(|error| error.to_string());
-        if let Some(trouble) = trouble.as_ref().filter(|trouble| self.trouble.as_ref() != Some(*trouble)) {
+        if let Some(trouble) = trouble
+            .as_ref()
+            .filter(|trouble| self.trouble.as_ref() != Some(*trouble))
+        {
             tracing::warn!(
                 "peers do not get all that the container runtime keeps: {trouble}; the agent's user has to be able to read \
                  cache.runtime_blobs"
@@ -76,7 +89,8 @@ impl Borrowing {
         self.left = found;
         // What the runtime has deleted need not be remembered.
         let refused = std::mem::take(&mut self.refused);
-        self.left.retain(|lent| !(refused.contains(&lent.task) && self.refused.insert(lent.task)));
+        self.left
+            .retain(|lent| !(refused.contains(&lent.task) && self.refused.insert(lent.task)));
     }
 
     async fn take(&mut self, Lent { task, length, .. }: Lent) -> bool {
@@ -90,7 +104,11 @@ impl Borrowing {
             return false;
         };
         let vouch = |piece, digest| context.node.sign_piece(&task, &geometry, piece, digest);
-        match context.store.borrow(task, geometry, vouch, &self.limit).await {
+        match context
+            .store
+            .borrow(task, geometry, vouch, &self.limit)
+            .await
+        {
             Ok(taken) => taken,
             Err(StoreError::Gone | StoreError::Stopped) => false,
             Err(StoreError::Full { .. } | StoreError::Unwritable { .. }) => {

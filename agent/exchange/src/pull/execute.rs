@@ -58,12 +58,24 @@ pub(super) async fn take(
     let blob = &flight.blob;
     let (task, geometry) = (*blob.task(), *blob.geometry());
     let since = Instant::now();
-    let came = peer::piece(transport, &context.keys, peer, ticket, task, geometry, piece).await;
+    let came = peer::piece(
+        transport,
+        &context.keys,
+        peer,
+        ticket,
+        task,
+        geometry,
+        piece,
+    )
+    .await;
     context.traces.step(&task, context.node.id(), || Work {
         name: "get a piece",
         side: Side::Asks,
         took: since.elapsed(),
-        facts: vec![("darter.piece", piece.0.into()), ("server.address", peer.addr.to_string().into())],
+        facts: vec![
+            ("darter.piece", piece.0.into()),
+            ("server.address", peer.addr.to_string().into()),
+        ],
         error: came.as_ref().err().map(ToString::to_string),
     });
     // The place is held until the piece is stored, or lost.
@@ -93,7 +105,10 @@ pub(super) async fn take(
         }
         Err(error) => {
             if let PeerError::Wrong(what) = error {
-                context.metrics.peer_wrong_bytes.inc_by(u64::from(geometry.piece_length(piece)));
+                context
+                    .metrics
+                    .peer_wrong_bytes
+                    .inc_by(u64::from(geometry.piece_length(piece)));
                 tracing::warn!(%task, piece = piece.0, peer = %peer.addr, what, "a peer sent a wrong piece");
             }
             Event::PieceFailed(peer.id, piece, error.kind())
@@ -103,11 +118,17 @@ pub(super) async fn take(
 
 /// A session that this node begins.
 pub(super) async fn connect(context: &Context, offer: Offer, peer: Peer) -> Event {
-    let Some(transport) = &context.transport else { return Event::Unreachable(peer.id) };
+    let Some(transport) = &context.transport else {
+        return Event::Unreachable(peer.id);
+    };
     let session = peer::session(transport, peer, offer);
     match tokio::time::timeout(times::TIMEOUT, session).await {
-        Ok(Ok((sender, receiver, offer))) => Event::Connected(Box::new((peer.id, offer, sender, receiver))),
-        Ok(Err(PeerError::Declined | PeerError::Unreachable(NetError::Full))) => Event::Declined(peer.id),
+        Ok(Ok((sender, receiver, offer))) => {
+            Event::Connected(Box::new((peer.id, offer, sender, receiver)))
+        }
+        Ok(Err(PeerError::Declined | PeerError::Unreachable(NetError::Full))) => {
+            Event::Declined(peer.id)
+        }
         Ok(Err(error)) => {
             tracing::debug!(peer = %peer.addr, %error, "no session");
             Event::Unreachable(peer.id)
@@ -142,7 +163,11 @@ pub(super) async fn talk(mut sender: Sender, mut news: mpsc::Receiver<SessionFra
 }
 
 /// Turns what a neighbour says into events until it stops. Tells whether it goes on serving.
-pub(super) async fn listen(mut receiver: Receiver, peer: NodeId, events: &mpsc::Sender<Event>) -> bool {
+pub(super) async fn listen(
+    mut receiver: Receiver,
+    peer: NodeId,
+    events: &mpsc::Sender<Event>,
+) -> bool {
     loop {
         match receiver.receive::<SessionFrame>().await {
             Ok(Some(SessionFrame::Have(pieces))) => {
@@ -170,21 +195,41 @@ pub(super) struct Order {
 }
 
 /// Fetches a run of pieces from the registry: one ranged response, read a piece per credit. While one is stored the next is read.
-pub(super) async fn fetch(context: &Context, flight: &Flight, order: Order, credits: mpsc::Receiver<()>) -> Event {
+pub(super) async fn fetch(
+    context: &Context,
+    flight: &Flight,
+    order: Order,
+    credits: mpsc::Receiver<()>,
+) -> Event {
     let (since, pieces) = (Instant::now(), order.pieces);
     let server = order.origin.url.authority().cloned();
-    let event = read_run(context, flight, order, credits).await.err().unwrap_or(Event::Nothing);
-    context.traces.step(flight.blob.task(), context.node.id(), || Work {
-        name: "ask the registry",
-        side: Side::Asks,
-        took: since.elapsed(),
-        facts: vec![
-            ("darter.piece", pieces.first.0.into()),
-            ("darter.pieces", pieces.count.into()),
-            ("server.address", server.map(|server| server.to_string()).unwrap_or_default().into()),
-        ],
-        error: if let Event::OriginFailed(_, _, error) = &event { Some(error.to_string()) } else { None },
-    });
+    let event = read_run(context, flight, order, credits)
+        .await
+        .err()
+        .unwrap_or(Event::Nothing);
+    context
+        .traces
+        .step(flight.blob.task(), context.node.id(), || Work {
+            name: "ask the registry",
+            side: Side::Asks,
+            took: since.elapsed(),
+            facts: vec![
+                ("darter.piece", pieces.first.0.into()),
+                ("darter.pieces", pieces.count.into()),
+                (
+                    "server.address",
+                    server
+                        .map(|server| server.to_string())
+                        .unwrap_or_default()
+                        .into(),
+                ),
+            ],
+            error: if let Event::OriginFailed(_, _, error) = &event {
+                Some(error.to_string())
+            } else {
+                None
+            },
+        });
     event
 }
 
@@ -195,23 +240,37 @@ async fn read_run(
     order: Order,
     mut credits: mpsc::Receiver<()>,
 ) -> Result<(), Event> {
-    let Order { origin, run, pieces, awaited } = order;
+    let Order {
+        origin,
+        run,
+        pieces,
+        awaited,
+    } = order;
     let geometry = *flight.blob.geometry();
     let last = PieceIndex(pieces.end() - 1);
-    let range = geometry.offset(pieces.first)..geometry.offset(last) + u64::from(geometry.piece_length(last));
+    let range = geometry.offset(pieces.first)
+        ..geometry.offset(last) + u64::from(geometry.piece_length(last));
     let over = || Event::Nothing;
     // The request goes out with the first credit, so that a run that is held up does not make the registry wait.
     credits.recv().await.ok_or_else(over)?;
     let fetched = async {
         // A client's next bytes do not stand in line behind what others fetch ahead.
         if awaited {
-            context.upstream.fetch_urgent(&origin, range, geometry.length()).await
+            context
+                .upstream
+                .fetch_urgent(&origin, range, geometry.length())
+                .await
         } else {
-            context.upstream.fetch(&origin, range, geometry.length()).await
+            context
+                .upstream
+                .fetch(&origin, range, geometry.length())
+                .await
         }
     };
     let broken = |error| failed(run, flight.blob.task(), error);
-    let mut body = answered(fetched, run, &flight.events).await.map_err(broken)?;
+    let mut body = answered(fetched, run, &flight.events)
+        .await
+        .map_err(broken)?;
     let mut storing = FuturesOrdered::new();
     for (at, piece) in pieces.iter().enumerate() {
         let read = async {
@@ -221,11 +280,15 @@ async fn read_run(
             // Until it is stored, so that nobody who reads it finds a gap.
             let arrival = flight.arriving.begin(piece);
             let length = geometry.piece_length(piece);
-            let bytes = read_piece(&mut body, &arrival, length, run, flight).await.map_err(broken)?;
+            let bytes = read_piece(&mut body, &arrival, length, run, flight)
+                .await
+                .map_err(broken)?;
             Ok((arrival, bytes))
         };
         match beside(&mut storing, read).await {
-            Ok((arrival, bytes)) => storing.push_back(store(context, flight, run, piece, bytes, arrival)),
+            Ok((arrival, bytes)) => {
+                storing.push_back(store(context, flight, run, piece, bytes, arrival))
+            }
             Err(event) => {
                 // What has come before is kept, and the loop hears of it first.
                 while let Some(Ok(())) = storing.next().await {}
@@ -266,14 +329,26 @@ async fn store(
     let bytes = Hashed::of(bytes).await.map_err(Event::Store)?;
     flight.inflow.account.add_registry(bytes.length());
     flight.trail.came(piece, context.node.id());
-    let proof = context.node.sign_piece(blob.task(), blob.geometry(), piece, bytes.digest());
-    blob.write(piece, &proof, bytes, PieceOrigin::Registry).await.map_err(Event::Store)?;
+    let proof = context
+        .node
+        .sign_piece(blob.task(), blob.geometry(), piece, bytes.digest());
+    blob.write(piece, &proof, bytes, PieceOrigin::Registry)
+        .await
+        .map_err(Event::Store)?;
     tracing::debug!(task = %blob.task(), piece = piece.0, peer = "registry", "downloading piece");
-    flight.events.send(Event::OriginPiece(run, piece)).await.map_err(|_| Event::Nothing)
+    flight
+        .events
+        .send(Event::OriginPiece(run, piece))
+        .await
+        .map_err(|_| Event::Nothing)
 }
 
 /// Waits for the beginning of an answer, and tells from time to time that the registry still works on it.
-async fn answered<T>(answer: impl Future<Output = T>, run: RunId, events: &mpsc::Sender<Event>) -> T {
+async fn answered<T>(
+    answer: impl Future<Output = T>,
+    run: RunId,
+    events: &mpsc::Sender<Event>,
+) -> T {
     let mut answer = pin!(answer);
     let mut wait = times::SILENCE;
     loop {
@@ -331,5 +406,7 @@ fn failed(run: RunId, task: &TaskId, error: OriginError) -> Event {
 
 /// A write that failed ends the pull.
 pub(super) fn store_failed(error: &StoreError) -> super::PullError {
-    super::PullError::Store { reason: error.to_string() }
+    super::PullError::Store {
+        reason: error.to_string(),
+    }
 }

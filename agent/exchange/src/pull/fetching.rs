@@ -17,7 +17,11 @@ pub(super) struct Share {
 impl Fetching {
     /// The share of a pull that fetches nothing yet.
     pub(super) fn share(&self) -> Share {
-        Share { all: self.clone(), own: 0, changes: self.0.subscribe() }
+        Share {
+            all: self.clone(),
+            own: 0,
+            changes: self.0.subscribe(),
+        }
     }
 }
 
@@ -31,7 +35,9 @@ impl Share {
     pub(super) fn set(&mut self, own: usize) {
         let before = std::mem::replace(&mut self.own, own);
         if before != own {
-            self.all.0.send_modify(|all| *all = (*all + own).saturating_sub(before));
+            self.all
+                .0
+                .send_modify(|all| *all = (*all + own).saturating_sub(before));
         }
     }
 

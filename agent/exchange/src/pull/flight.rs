@@ -150,7 +150,11 @@ impl Flight {
     /// Waits for the end of the pull: why it failed, or nothing if it did not.
     pub(super) async fn end(&self) -> Option<PullError> {
         let mut failed = self.failed.clone();
-        failed.wait_for(Option::is_some).await.ok().and_then(|error| error.clone())
+        failed
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|error| error.clone())
     }
 }
 
@@ -197,7 +201,9 @@ impl Flights {
         file: Option<Arc<Inflow>>,
     ) -> Result<BlobStream, PullError> {
         if request.length == 0 || request.range.is_empty() {
-            return Err(PullError::Unsuited { reason: "it has no bytes".to_owned() });
+            return Err(PullError::Unsuited {
+                reason: "it has no bytes".to_owned(),
+            });
         }
         if let Some(client) = &request.client {
             self.admitted.note(client, Instant::now());
@@ -205,23 +211,50 @@ impl Flights {
         let asked = self.note_asked(&request);
         if let Some(blob) = self.whole(&request.task) {
             if blob.geometry().length() != request.length {
-                return Err(PullError::Unsuited { reason: "its length is another than was said".to_owned() });
+                return Err(PullError::Unsuited {
+                    reason: "its length is another than was said".to_owned(),
+                });
             }
             let reader = blob.reader(request.range);
-            return Ok(Reading { reader, seat: None, asked }.stream());
+            return Ok(Reading {
+                reader,
+                seat: None,
+                asked,
+            }
+            .stream());
         }
         for _ in 0..JOIN_ATTEMPTS {
             let (wanted, asker) = ((request.task, request.length), Asker::of(&request));
-            let flight = self.join(wanted, &request.range, Some(asker), file.clone(), FLIGHTS_MAX).await?;
+            let flight = self
+                .join(
+                    wanted,
+                    &request.range,
+                    Some(asker),
+                    file.clone(),
+                    FLIGHTS_MAX,
+                )
+                .await?;
             let id = ReaderId(self.next_reader.fetch_add(1, Ordering::Relaxed));
-            if flight.events.send(Event::Client(Box::new(Asker::of(&request)))).await.is_ok() {
+            if flight
+                .events
+                .send(Event::Client(Box::new(Asker::of(&request))))
+                .await
+                .is_ok()
+            {
                 let reader = flight.blob.reader(request.range.clone());
                 let seat = Some(Seat::take(flight, id, &request.range));
-                return Ok(Reading { reader, seat, asked }.stream());
+                return Ok(Reading {
+                    reader,
+                    seat,
+                    asked,
+                }
+                .stream());
             }
             self.forget(&request.task, &flight);
         }
-        Err(PullError::Unavailable { reason: "the pull ended again and again".to_owned() })
+        Err(PullError::Unavailable {
+            reason: "the pull ended again and again".to_owned(),
+        })
     }
 
     /// Opens a blob that no registry is asked for.
@@ -234,13 +267,28 @@ impl Flights {
         length: u64,
         range: Range<u64>,
     ) -> Result<BlobStream, PullError> {
-        if let Some(blob) = self.whole(&task).filter(|blob| blob.geometry().length() == length) {
-            return Ok(Reading { reader: blob.reader(range), seat: None, asked: None }.stream());
+        if let Some(blob) = self
+            .whole(&task)
+            .filter(|blob| blob.geometry().length() == length)
+        {
+            return Ok(Reading {
+                reader: blob.reader(range),
+                seat: None,
+                asked: None,
+            }
+            .stream());
         }
-        let flight = self.join((task, length), &range, None, None, FLIGHTS_MAX).await?;
+        let flight = self
+            .join((task, length), &range, None, None, FLIGHTS_MAX)
+            .await?;
         let id = ReaderId(self.next_reader.fetch_add(1, Ordering::Relaxed));
         let reader = flight.blob.reader(range.clone());
-        Ok(Reading { reader, seat: Some(Seat::take(flight, id, &range)), asked: None }.stream())
+        Ok(Reading {
+            reader,
+            seat: Some(Seat::take(flight, id, &range)),
+            asked: None,
+        }
+        .stream())
     }
 
     /// The pull of a blob, begun if there is none, unless there are `flights_max` already. Without an asker peers alone
@@ -259,14 +307,21 @@ impl Flights {
         // One blob is begun at a time, so that no two are begun for one task while room is made on the disk.
         let _beginning = self.beginning.lock().await;
         // One that says its goodbyes takes nobody in any more.
-        if let Some(flight) = lock(&self.flights).get(&task).filter(|flight| !flight.events.is_closed()) {
+        if let Some(flight) = lock(&self.flights)
+            .get(&task)
+            .filter(|flight| !flight.events.is_closed())
+        {
             if flight.blob.geometry().length() != length {
-                return Err(PullError::Unsuited { reason: "its length is another than was said".to_owned() });
+                return Err(PullError::Unsuited {
+                    reason: "its length is another than was said".to_owned(),
+                });
             }
             return Ok(flight.clone());
         }
         if lock(&self.flights).len() >= flights_max {
-            return Err(PullError::Unsuited { reason: "too many pulls at a time".to_owned() });
+            return Err(PullError::Unsuited {
+                reason: "too many pulls at a time".to_owned(),
+            });
         }
         let geometry = self.geometry(&task, length)?;
         let blob = self.create(task, geometry).await?;
@@ -287,7 +342,14 @@ impl Flights {
             failed: failure,
         });
         let alone = lock(&self.distrusted).contains_key(&task);
-        let driver = Driver::new(self.clone(), flight.clone(), (range, asker), receiver, failed, alone);
+        let driver = Driver::new(
+            self.clone(),
+            flight.clone(),
+            (range, asker),
+            receiver,
+            failed,
+            alone,
+        );
         let stopping = self.stopping.clone();
         let (flights_again, ended) = (self.clone(), flight.clone());
         lock(&self.flights).insert(task, flight.clone());
@@ -300,11 +362,18 @@ impl Flights {
 
     /// A blob that is whole here.
     pub(super) fn whole(&self, task: &TaskId) -> Option<Arc<Blob>> {
-        self.context.store.find(task).filter(|blob| blob.state().borrow().outcome == Outcome::Complete)
+        self.context
+            .store
+            .find(task)
+            .filter(|blob| blob.state().borrow().outcome == Outcome::Complete)
     }
 
     /// Room for a blob. What was fetched ahead and not read yet makes room for what is asked for.
-    pub(super) async fn create(&self, task: TaskId, geometry: Geometry) -> Result<Arc<Blob>, PullError> {
+    pub(super) async fn create(
+        &self,
+        task: TaskId,
+        geometry: Geometry,
+    ) -> Result<Arc<Blob>, PullError> {
         let create = async || {
             let store = self.context.store.clone();
             let created = tokio::task::spawn_blocking(move || store.create(&task, geometry)).await;
@@ -318,13 +387,23 @@ impl Flights {
 
     /// How the blob is cut: as the cluster does already, as a former run of this node did, or by the rule.
     pub(super) fn geometry(&self, task: &TaskId, length: u64) -> Result<Geometry, PullError> {
-        let known = self.context.gossip.as_ref().and_then(|gossip| gossip.geometry(task));
+        let known = self
+            .context
+            .gossip
+            .as_ref()
+            .and_then(|gossip| gossip.geometry(task));
         let stored = self.context.store.find(task).map(|blob| *blob.geometry());
-        if let Some(geometry) = stored.or(known).filter(|geometry| geometry.length() == length) {
+        if let Some(geometry) = stored
+            .or(known)
+            .filter(|geometry| geometry.length() == length)
+        {
             return Ok(geometry);
         }
-        Geometry::new(length, self.context.piece_size.piece_size(length))
-            .map_err(|error| PullError::Unsuited { reason: error.to_string() })
+        Geometry::new(length, self.context.piece_size.piece_size(length)).map_err(|error| {
+            PullError::Unsuited {
+                reason: error.to_string(),
+            }
+        })
     }
 
     /// Hands a session that a peer began to the pull of its task; gives it back if there is none.
@@ -335,7 +414,9 @@ impl Flights {
         sender: Sender,
         receiver: Receiver,
     ) -> Result<(), (Sender, Receiver)> {
-        let Some(flight) = lock(&self.flights).get(&offer.task).cloned() else { return Err((sender, receiver)) };
+        let Some(flight) = lock(&self.flights).get(&offer.task).cloned() else {
+            return Err((sender, receiver));
+        };
         let event = Event::Session(Box::new((peer, offer, sender, receiver)));
         match flight.events.send(event).await {
             Ok(()) => Ok(()),
@@ -350,7 +431,9 @@ impl Flights {
     /// Notes that a piece was uploaded to `peer`, so that its fetcher may ask for more.
     pub(crate) fn uploaded(&self, task: &TaskId, peer: NodeId, piece: PieceIndex) {
         if let Some(flight) = lock(&self.flights).get(task) {
-            flight.trail.gave(peer, piece, flight.blob.geometry().pieces());
+            flight
+                .trail
+                .gave(peer, piece, flight.blob.geometry().pieces());
             // Where the queue is full the piece counts as uploaded some time later.
             let _ = flight.events.try_send(Event::Uploaded(piece));
         }
@@ -358,7 +441,11 @@ impl Flights {
 
     /// The piece to name on the next turn that is offered: one that nobody else has, while this is being pulled, and else what
     /// `stored` says.
-    pub(crate) fn name_piece(&self, task: &TaskId, stored: impl FnOnce() -> Option<PieceIndex>) -> Option<PieceIndex> {
+    pub(crate) fn name_piece(
+        &self,
+        task: &TaskId,
+        stored: impl FnOnce() -> Option<PieceIndex>,
+    ) -> Option<PieceIndex> {
         let flight = lock(&self.flights).get(task).cloned();
         flight.map_or_else(stored, |flight| lock(&flight.unshared).name())
     }
@@ -384,7 +471,9 @@ impl Flights {
     #[must_use]
     pub fn received(&self, task: &TaskId) -> Option<Received> {
         let flight = lock(&self.flights).get(task).cloned();
-        flight.map(|flight| flight.inflow.account.received()).or_else(|| self.past.received(task))
+        flight
+            .map(|flight| flight.inflow.account.received())
+            .or_else(|| self.past.received(task))
     }
 
     /// Which images blobs are of.
@@ -396,7 +485,9 @@ impl Flights {
     /// What a task is called by people: its image, or its file if that was pulled lately.
     #[must_use]
     pub fn name(&self, task: &TaskId) -> Option<String> {
-        task.content().and_then(|digest| self.names.of(&digest)).or_else(|| self.past.name(task))
+        task.content()
+            .and_then(|digest| self.names.of(&digest))
+            .or_else(|| self.past.name(task))
     }
 
     /// The limits on how fast this node receives and sends.
@@ -414,7 +505,12 @@ impl Flights {
     /// The pulls in progress, up to a number that people can look at, as their loops see them. One piece makes no map.
     pub async fn live(&self) -> Vec<Live> {
         let cut = |flight: &&Arc<Flight>| flight.blob.geometry().pieces() > 1;
-        let flights: Vec<_> = lock(&self.flights).values().filter(cut).take(LIVE_MAX).cloned().collect();
+        let flights: Vec<_> = lock(&self.flights)
+            .values()
+            .filter(cut)
+            .take(LIVE_MAX)
+            .cloned()
+            .collect();
         let looks = flights.iter().map(|flight| async {
             let (answer, look) = oneshot::channel();
             flight.events.try_send(Event::Look(answer)).ok()?;
@@ -444,7 +540,9 @@ impl Flights {
         outcome: &Result<(), PullError>,
     ) {
         statement.log(task, outcome);
-        self.context.traces.pull(task, self.context.node.id(), || statement.step(outcome));
+        self.context
+            .traces
+            .pull(task, self.context.node.id(), || statement.step(outcome));
         self.past.note(statement.ended(task, name, outcome), None);
     }
 
@@ -463,7 +561,10 @@ impl Flights {
 
     fn forget(&self, task: &TaskId, flight: &Arc<Flight>) {
         let mut flights = lock(&self.flights);
-        if flights.get(task).is_some_and(|current| Arc::ptr_eq(current, flight)) {
+        if flights
+            .get(task)
+            .is_some_and(|current| Arc::ptr_eq(current, flight))
+        {
             flights.remove(task);
             self.past.account(*task, flight.inflow.account.received());
         }
@@ -485,10 +586,14 @@ impl Flights {
 
     /// A distrusted blob was fetched again and is right: whoever vouched for other bytes is named.
     pub(super) fn settled(&self, blob: &Blob) -> Vec<(PieceIndex, PieceProof)> {
-        let Some(before) = lock(&self.distrusted).remove(blob.task()) else { return Vec::new() };
+        let Some(before) = lock(&self.distrusted).remove(blob.task()) else {
+            return Vec::new();
+        };
         let right: BTreeMap<PieceIndex, PieceProof> = blob.proofs().into_iter().collect();
         let wrong = |(piece, proof): &(PieceIndex, PieceProof)| {
-            right.get(piece).is_some_and(|right| right.digest != proof.digest)
+            right
+                .get(piece)
+                .is_some_and(|right| right.digest != proof.digest)
         };
         before.into_iter().filter(wrong).collect()
     }
@@ -496,7 +601,9 @@ impl Flights {
 
 impl std::fmt::Debug for Flights {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Flights").field("active", &lock(&self.flights).len()).finish_non_exhaustive()
+        f.debug_struct("Flights")
+            .field("active", &lock(&self.flights).len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -511,12 +618,23 @@ struct Seat {
 impl Seat {
     fn take(flight: Arc<Flight>, id: ReaderId, bytes: &Range<u64>) -> Self {
         let part = readers::part(flight.blob.geometry(), bytes);
-        Self { flight, id, part, at: None }
+        Self {
+            flight,
+            id,
+            part,
+            at: None,
+        }
     }
 
     fn waits_for(&mut self, piece: PieceIndex) {
         if self.at.replace(piece) != Some(piece) {
-            lock(&self.flight.readers).insert(self.id, Wants { at: piece, part: self.part });
+            lock(&self.flight.readers).insert(
+                self.id,
+                Wants {
+                    at: piece,
+                    part: self.part,
+                },
+            );
             self.flight.readers_changed.notify_one();
         }
     }
@@ -561,9 +679,15 @@ impl Reading {
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
-        let Some(seat) = &mut self.seat else { return Ok(self.reader.next().await?) };
+        let Some(seat) = &mut self.seat else {
+            return Ok(self.reader.next().await?);
+        };
         seat.waits_for(self.reader.position());
-        let (flight, next, at) = (seat.flight.clone(), self.reader.position(), self.reader.offset());
+        let (flight, next, at) = (
+            seat.flight.clone(),
+            self.reader.position(),
+            self.reader.offset(),
+        );
         let arrives = self.reader.may_run_ahead();
         let ended = tokio::select! {
             // What is stored is given even if the pull has failed meanwhile.
@@ -582,9 +706,13 @@ impl Reading {
         match ended {
             Some(error) => Err(error),
             // The loop has ended without a verdict: everything is stored.
-            None if self.reader.blob().state().borrow().outcome == Outcome::Complete => Ok(self.reader.next().await?),
+            None if self.reader.blob().state().borrow().outcome == Outcome::Complete => {
+                Ok(self.reader.next().await?)
+            }
             // It has failed in a way that nobody foresaw, and nothing more would ever come.
-            None => Err(PullError::Unavailable { reason: "the pull broke off".to_owned() }),
+            None => Err(PullError::Unavailable {
+                reason: "the pull broke off".to_owned(),
+            }),
         }
     }
 }

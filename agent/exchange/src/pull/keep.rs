@@ -17,7 +17,10 @@ impl Flights {
         }
         let flights = self.clone();
         self.loops.spawn(async move {
-            let kept = flights.stopping.run_until_cancelled(flights.put(task, &bytes)).await;
+            let kept = flights
+                .stopping
+                .run_until_cancelled(flights.put(task, &bytes))
+                .await;
             if let Some(Err(error)) = kept {
                 tracing::debug!(%task, %error, "what a client was given is not kept for others");
             }
@@ -31,15 +34,22 @@ impl Flights {
             let at = geometry.offset(piece) as usize;
             let bytes = bytes.slice(at..at + geometry.piece_length(piece) as usize);
             let bytes = Hashed::of(bytes).await?;
-            let proof = self.context.node.sign_piece(&task, &geometry, piece, bytes.digest());
-            blob.write(piece, &proof, bytes, PieceOrigin::Registry).await?;
+            let proof = self
+                .context
+                .node
+                .sign_piece(&task, &geometry, piece, bytes.digest());
+            blob.write(piece, &proof, bytes, PieceOrigin::Registry)
+                .await?;
         }
         let mut state = blob.state();
-        let outcome = state.wait_for(|progress| progress.outcome != Outcome::Incomplete).await;
+        let outcome = state
+            .wait_for(|progress| progress.outcome != Outcome::Incomplete)
+            .await;
         if outcome.is_ok_and(|progress| progress.outcome == Outcome::Complete)
             && let Some(home) = self.context.tracker.homes(&task).first().copied()
         {
-            self.make_known(home, (task, geometry, blob.held()), true).await;
+            self.make_known(home, (task, geometry, blob.held()), true)
+                .await;
         }
         Ok(())
     }

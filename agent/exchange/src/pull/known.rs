@@ -13,7 +13,8 @@ impl Flights {
         (task, geometry, have): (TaskId, Geometry, Bitmap),
         everybody: bool,
     ) -> bool {
-        let quarters = (u64::from(have.count()) * u64::from(QUARTERS_ALL) / u64::from(geometry.pieces())) as u8;
+        let quarters = (u64::from(have.count()) * u64::from(QUARTERS_ALL)
+            / u64::from(geometry.pieces())) as u8;
         let request = RegisterRequest::new(task, Some(geometry), Some(have));
         match self.context.tracker.register(home, request).await {
             Ok(response) => {

@@ -89,7 +89,11 @@ impl Trail {
 
     /// Notes that `peer` has got a piece from here. `pieces` is how many the blob has.
     pub(super) fn gave(&self, peer: NodeId, piece: PieceIndex, pieces: u32) {
-        lock(&self.0).given.entry(peer).or_insert_with(|| Bitmap::new(pieces)).insert(piece);
+        lock(&self.0)
+            .given
+            .entry(peer)
+            .or_insert_with(|| Bitmap::new(pieces))
+            .insert(piece);
     }
 
     /// A member that is known to have the pieces `held`, if it has any.
@@ -105,15 +109,23 @@ impl Trail {
             Some(_) => Origin::Member,
             None => Origin::Unknown,
         };
-        let map = cells(held.pieces()).map(|piece| origin(piece).letter()).collect();
-        Holder { node: node.to_string(), held: held.count(), map }
+        let map = cells(held.pieces())
+            .map(|piece| origin(piece).letter())
+            .collect();
+        Holder {
+            node: node.to_string(),
+            held: held.count(),
+            map,
+        }
     }
 }
 
 /// The pieces that a map tells of.
 fn cells(pieces: u32) -> impl Iterator<Item = PieceIndex> {
     let cells = pieces.min(CELLS_MAX);
-    (0..cells).map(move |cell| PieceIndex((u64::from(cell) * u64::from(pieces) / u64::from(cells)) as u32))
+    (0..cells).map(move |cell| {
+        PieceIndex((u64::from(cell) * u64::from(pieces) / u64::from(cells)) as u32)
+    })
 }
 
 #[cfg(test)]
@@ -148,7 +160,10 @@ mod tests {
             let told: Vec<u32> = cells(pieces).map(|piece| piece.0).collect();
             assert_eq!(told.len() as u32, pieces.min(CELLS_MAX));
             assert!(told[0] == 0 && told.is_sorted_by(|a, b| a < b));
-            assert!(pieces - told[told.len() - 1] <= pieces.div_ceil(CELLS_MAX), "{pieces}");
+            assert!(
+                pieces - told[told.len() - 1] <= pieces.div_ceil(CELLS_MAX),
+                "{pieces}"
+            );
         }
     }
 }

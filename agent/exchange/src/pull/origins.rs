@@ -29,7 +29,10 @@ pub(super) struct Asker {
 
 impl Asker {
     pub(super) fn of(request: &BlobRequest) -> Self {
-        Self { origin: request.origin.clone(), client: request.client.clone() }
+        Self {
+            origin: request.origin.clone(),
+            client: request.client.clone(),
+        }
     }
 
     /// The repository that was asked, or the file, for people.
@@ -38,9 +41,17 @@ impl Asker {
         if self.origin.version.is_some() || !path.contains("/v2/") {
             return file(&self.origin);
         }
-        let by_path =
-            || path.strip_prefix("/v2/").unwrap_or(path).rsplitn(3, '/').last().unwrap_or_default().to_owned();
-        self.client.as_ref().map_or_else(by_path, |client| client.repository.clone())
+        let by_path = || {
+            path.strip_prefix("/v2/")
+                .unwrap_or(path)
+                .rsplitn(3, '/')
+                .last()
+                .unwrap_or_default()
+                .to_owned()
+        };
+        self.client
+            .as_ref()
+            .map_or_else(by_path, |client| client.repository.clone())
     }
 
     /// That, and the same with the registry.
@@ -56,7 +67,11 @@ impl Asker {
 
 /// What a file is called for people: without the query, which may hold a secret.
 pub(super) fn file(origin: &BlobOrigin) -> String {
-    format!("{}{}", origin.url.host().unwrap_or_default(), origin.url.path())
+    format!(
+        "{}{}",
+        origin.url.host().unwrap_or_default(),
+        origin.url.path()
+    )
 }
 
 /// The clients of a pull, in the order in which they are of use, the best last.
@@ -73,7 +88,8 @@ pub(super) struct Origins {
 impl Origins {
     /// A client came.
     pub(super) fn offer(&mut self, asker: Asker) {
-        self.good.retain(|known| !same(&known.origin, &asker.origin));
+        self.good
+            .retain(|known| !same(&known.origin, &asker.origin));
         self.good.push(asker);
         if self.good.len() > ORIGINS_MAX {
             self.good.remove(0);
@@ -96,7 +112,9 @@ impl Origins {
             self.refused.clear();
         }
         self.refused.insert(Credential::of(&origin.headers));
-        let stale = self.good.extract_if(.., |known| same(&known.origin, origin));
+        let stale = self
+            .good
+            .extract_if(.., |known| same(&known.origin, origin));
         self.stale.extend(stale);
         if self.stale.len() > ORIGINS_MAX {
             self.stale.remove(0);
@@ -111,9 +129,21 @@ impl Origins {
             let mut headers = latest.headers.clone();
             // What a client accepts may have been said of a manifest.
             headers.remove(ACCEPT);
-            headers.extend(asker.origin.headers.get(ACCEPT).map(|accept| (ACCEPT, accept.clone())));
-            let origin = BlobOrigin { headers, ..asker.origin.clone() };
-            (!self.refused.contains(&latest.credential)).then_some(Asker { origin, client: Some(latest) })
+            headers.extend(
+                asker
+                    .origin
+                    .headers
+                    .get(ACCEPT)
+                    .map(|accept| (ACCEPT, accept.clone())),
+            );
+            let origin = BlobOrigin {
+                headers,
+                ..asker.origin.clone()
+            };
+            (!self.refused.contains(&latest.credential)).then_some(Asker {
+                origin,
+                client: Some(latest),
+            })
         };
         let renewed: Vec<Asker> = self.stale.iter().filter_map(fresh).collect();
         let any = !renewed.is_empty();
@@ -126,7 +156,9 @@ impl Origins {
 
     /// Whether a request that is made now may be the last: credentials have ended before, or will soon.
     pub(super) fn end_soon(&self, now: SystemTime) -> bool {
-        let left = self.best().and_then(|origin| admitted::expires_in(&origin.headers, now));
+        let left = self
+            .best()
+            .and_then(|origin| admitted::expires_in(&origin.headers, now));
         !self.refused.is_empty() || left.is_some_and(|left| left < ENDS_SOON)
     }
 }
@@ -147,17 +179,29 @@ mod tests {
 
     fn origin(host: &str) -> BlobOrigin {
         let url = format!("https://{host}/v2/a/blobs/b").parse().unwrap();
-        BlobOrigin { url, headers: HeaderMap::new(), version: None, part: None }
+        BlobOrigin {
+            url,
+            headers: HeaderMap::new(),
+            version: None,
+            part: None,
+        }
     }
 
     fn asker(host: &str) -> Asker {
-        Asker { origin: origin(host), client: None }
+        Asker {
+            origin: origin(host),
+            client: None,
+        }
     }
 
     #[test]
     fn the_latest_client_is_asked_for_first_and_who_was_refused_no_more() {
         let mut origins = Origins::default();
-        let best = |origins: &Origins| origins.best().map(|origin| origin.url.host().unwrap().to_owned());
+        let best = |origins: &Origins| {
+            origins
+                .best()
+                .map(|origin| origin.url.host().unwrap().to_owned())
+        };
         for n in 0..2 * ORIGINS_MAX {
             origins.offer(asker(&format!("r{n}")));
             assert_eq!(best(&origins), Some(format!("r{n}")));
@@ -172,30 +216,56 @@ mod tests {
     fn a_client_that_is_refused_goes_on_with_what_the_repository_has_taken_since() {
         let (admitted, now) = (Admitted::default(), Instant::now());
         let headers = |token: &str, accept: &str| -> HeaderMap {
-            [(AUTHORIZATION, token.parse().unwrap()), (ACCEPT, accept.parse().unwrap())].into_iter().collect()
+            [
+                (AUTHORIZATION, token.parse().unwrap()),
+                (ACCEPT, accept.parse().unwrap()),
+            ]
+            .into_iter()
+            .collect()
         };
-        let client = |token: &str, accept: &str| Client::new("https://r", "a", &headers(token, accept));
-        let old = BlobOrigin { headers: headers("Bearer old", "*/*"), ..origin("r") };
+        let client =
+            |token: &str, accept: &str| Client::new("https://r", "a", &headers(token, accept));
+        let old = BlobOrigin {
+            headers: headers("Bearer old", "*/*"),
+            ..origin("r")
+        };
         let mut origins = Origins::default();
-        origins.offer(Asker { origin: old.clone(), client: Some(client("Bearer old", "*/*")) });
+        origins.offer(Asker {
+            origin: old.clone(),
+            client: Some(client("Bearer old", "*/*")),
+        });
         admitted.note(&client("Bearer old", "*/*"), now);
         assert!(!origins.refused(&old));
-        assert!(!origins.renew(&admitted, now), "what was refused is not tried again");
+        assert!(
+            !origins.renew(&admitted, now),
+            "what was refused is not tried again"
+        );
         admitted.note(&client("Bearer new", "application/json"), now);
         assert!(origins.renew(&admitted, now));
         let best = origins.best().unwrap();
-        assert_eq!((&best.url, &best.headers), (&old.url, &headers("Bearer new", "*/*")));
-        assert!(origins.end_soon(SystemTime::now()), "the next ones will end as well");
+        assert_eq!(
+            (&best.url, &best.headers),
+            (&old.url, &headers("Bearer new", "*/*"))
+        );
+        assert!(
+            origins.end_soon(SystemTime::now()),
+            "the next ones will end as well"
+        );
     }
 
     #[test]
     fn a_repository_is_named_by_its_path_where_its_client_is_not_known() {
         let mut asker = asker("r");
-        for path in ["/v2/library/app/manifests/sha256:1", "/v2/library/app/blobs/sha256:1"] {
+        for path in [
+            "/v2/library/app/manifests/sha256:1",
+            "/v2/library/app/blobs/sha256:1",
+        ] {
             asker.origin.url = format!("https://r{path}").parse().unwrap();
             assert_eq!(asker.repository(), "library/app");
         }
-        asker.origin.url = "https://models.example/v2/a%20b/weights?signature=s3cret".parse().unwrap();
+        asker.origin.url = "https://models.example/v2/a%20b/weights?signature=s3cret"
+            .parse()
+            .unwrap();
         asker.origin.version = Some(FileVersion::Tag(HeaderValue::from_static("\"1\"")));
         assert_eq!(asker.repository(), "models.example/v2/a%20b/weights");
     }

@@ -43,7 +43,10 @@ impl Flights {
     ///
     /// # Errors
     /// See [`PullError`]; nothing was given to the client yet.
-    pub async fn open_file(self: &Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError> {
+    pub async fn open_file(
+        self: &Arc<Self>,
+        request: BlobRequest,
+    ) -> Result<BlobStream, PullError> {
         if request.length <= WHOLE_BYTES_MAX {
             return self.open(request).await;
         }
@@ -66,7 +69,11 @@ impl Flights {
         self.note_file(&request, &inflow);
         let is_whole = request.range == (0..request.length);
         let digest = request.task.content().filter(|_| is_whole);
-        let file = File { flights: self.clone(), request: Arc::new(request), inflow };
+        let file = File {
+            flights: self.clone(),
+            request: Arc::new(request),
+            inflow,
+        };
         let at = file.request.range.start;
         let current = file.open(at, patience).await?;
         let reading = Reading {
@@ -96,7 +103,10 @@ impl Flights {
     #[must_use]
     pub fn large_file(&self, task: &TaskId) -> Option<(u64, Received)> {
         let files = lock(&self.files);
-        files.iter().find(|(known, ..)| known == task).map(|(_, length, inflow)| (*length, inflow.account.received()))
+        files
+            .iter()
+            .find(|(known, ..)| known == task)
+            .map(|(_, length, inflow)| (*length, inflow.account.received()))
     }
 }
 
@@ -116,13 +126,16 @@ pub fn tasks_of(file: TaskId, length: u64) -> Vec<(TaskId, u64)> {
 
 fn parts_of(file: TaskId, length: u64) -> Vec<(TaskId, u64)> {
     let starts = (0..length).step_by(PART_BYTES as usize);
-    starts.map(|start| (part(&file, start), PART_BYTES.min(length - start))).collect()
+    starts
+        .map(|start| (part(&file, start), PART_BYTES.min(length - start)))
+        .collect()
 }
 
 /// The name of the part that begins there.
 fn part(file: &TaskId, start: u64) -> TaskId {
     let mut name = blake3::Hasher::new_derive_key(CONTEXT);
-    name.update(file.to_string().as_bytes()).update(&start.to_le_bytes());
+    name.update(file.to_string().as_bytes())
+        .update(&start.to_le_bytes());
     TaskId::file(*name.finalize().as_bytes())
 }
 
@@ -138,20 +151,37 @@ struct File {
 impl File {
     /// Opens the part that has the byte at `offset`, from there on. Room comes when clients have read what is held for them.
     async fn open(&self, offset: u64, patience: Duration) -> Result<BlobStream, PullError> {
-        let BlobRequest { length, range, origin, .. } = &*self.request;
+        let BlobRequest {
+            length,
+            range,
+            origin,
+            ..
+        } = &*self.request;
         let end = part_end(offset);
         let bytes = end - PART_BYTES..end.min(*length);
         let part = BlobRequest {
             task: part(&self.request.task, bytes.start),
             length: bytes.end - bytes.start,
             range: offset - bytes.start..range.end.min(bytes.end) - bytes.start,
-            origin: BlobOrigin { part: Some(FilePart { start: bytes.start, of: *length }), ..origin.clone() },
+            origin: BlobOrigin {
+                part: Some(FilePart {
+                    start: bytes.start,
+                    of: *length,
+                }),
+                ..origin.clone()
+            },
             client: None,
         };
         let since = Instant::now();
         loop {
-            match self.flights.open_for(part.clone(), Some(self.inflow.clone())).await {
-                Err(PullError::Full { .. }) if since.elapsed() < patience => sleep(times::PULSE).await,
+            match self
+                .flights
+                .open_for(part.clone(), Some(self.inflow.clone()))
+                .await
+            {
+                Err(PullError::Full { .. }) if since.elapsed() < patience => {
+                    sleep(times::PULSE).await
+                }
                 opened => return opened,
             }
         }
@@ -217,7 +247,9 @@ impl Reading {
     async fn checked(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
             let bytes = self.bytes().await?;
-            let Some(hasher) = &mut self.hasher else { return Ok(bytes) };
+            let Some(hasher) = &mut self.hasher else {
+                return Ok(bytes);
+            };
             let Some(bytes) = bytes else { break };
             hasher.update(&bytes);
             if let Some(before) = self.withheld.replace(bytes) {
@@ -225,7 +257,10 @@ impl Reading {
             }
         }
         let (hasher, digest) = (self.hasher.take(), self.file.request.task.content());
-        if hasher.zip(digest).is_some_and(|(hasher, digest)| hasher.matches(&digest)) {
+        if hasher
+            .zip(digest)
+            .is_some_and(|(hasher, digest)| hasher.matches(&digest))
+        {
             return Ok(self.withheld.take());
         }
         self.file.distrust();
@@ -237,7 +272,9 @@ impl Reading {
             if let Some(bytes) = self.current.next().await {
                 return bytes.map(Some);
             }
-            let Some(next) = self.next.take() else { return Ok(None) };
+            let Some(next) = self.next.take() else {
+                return Ok(None);
+            };
             self.current = next.await.unwrap_or(Err(PullError::Stopping))?;
             self.next_at += PART_BYTES;
             self.next = self.file.clone().prepare(self.next_at);
@@ -258,10 +295,21 @@ impl File {
 
 impl Drop for Reading {
     fn drop(&mut self) {
-        let File { flights, request, inflow } = &self.file;
-        let BlobRequest { task, range: Range { start, end }, origin, .. } = &**request;
+        let File {
+            flights,
+            request,
+            inflow,
+        } = &self.file;
+        let BlobRequest {
+            task,
+            range: Range { start, end },
+            origin,
+            ..
+        } = &**request;
         let name = origins::file(origin);
-        let statement = inflow.account.close(name.clone(), end - start, self.began.elapsed(), None);
+        let statement = inflow
+            .account
+            .close(name.clone(), end - start, self.began.elapsed(), None);
         let outcome = match self.failed.take() {
             Some(error) => Err(error),
             None if self.left > 0 => Err(PullError::Resting),
@@ -277,11 +325,17 @@ mod tests {
 
     #[test]
     fn parts_follow_each_other_and_are_all_of_a_file() {
-        assert_eq!([0, PART_BYTES - 1, PART_BYTES].map(part_end), [PART_BYTES, PART_BYTES, 2 * PART_BYTES]);
+        assert_eq!(
+            [0, PART_BYTES - 1, PART_BYTES].map(part_end),
+            [PART_BYTES, PART_BYTES, 2 * PART_BYTES]
+        );
         let file = TaskId::file([1; 32]);
         assert_eq!(tasks_of(file, WHOLE_BYTES_MAX), [(file, WHOLE_BYTES_MAX)]);
         let parts = tasks_of(file, WHOLE_BYTES_MAX + 1);
-        assert_eq!(parts.iter().map(|(_, length)| length).sum::<u64>(), WHOLE_BYTES_MAX + 1);
+        assert_eq!(
+            parts.iter().map(|(_, length)| length).sum::<u64>(),
+            WHOLE_BYTES_MAX + 1
+        );
         assert_eq!((parts.len(), parts[8].1), (9, 1));
         let names: std::collections::BTreeSet<_> = parts.iter().map(|(task, _)| task).collect();
         assert_eq!(names.len(), parts.len());

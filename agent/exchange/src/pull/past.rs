@@ -32,7 +32,11 @@ pub(super) struct Past {
 
 impl Default for Past {
     fn default() -> Self {
-        Self { received: Mutex::new(LruCache::new(RECEIVED_MAX)), ended: Mutex::default(), shown: Mutex::default() }
+        Self {
+            received: Mutex::new(LruCache::new(RECEIVED_MAX)),
+            ended: Mutex::default(),
+            shown: Mutex::default(),
+        }
     }
 }
 
@@ -53,7 +57,11 @@ impl Past {
     /// What the last pull of a task was called.
     pub(super) fn name(&self, task: &TaskId) -> Option<String> {
         let task = task.to_string();
-        lock(&self.ended).iter().rev().find(|ended| ended.task == task).map(|ended| ended.name.clone())
+        lock(&self.ended)
+            .iter()
+            .rev()
+            .find(|ended| ended.task == task)
+            .map(|ended| ended.name.clone())
     }
 
     pub(super) fn received(&self, task: &TaskId) -> Option<Received> {

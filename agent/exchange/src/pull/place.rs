@@ -45,12 +45,20 @@ impl Places {
     /// A place for a piece of at most so many bytes, if there is one now.
     pub(crate) fn take(self: &Arc<Self>, bytes: u32) -> Option<Place> {
         let taken = self.change(|intake| intake.take(bytes));
-        taken.then(|| Place { places: self.clone(), bytes })
+        taken.then(|| Place {
+            places: self.clone(),
+            bytes,
+        })
     }
 
     /// Where a pull may wait whose pieces have at most so many bytes.
     pub(crate) fn seat(self: &Arc<Self>, bytes: u32) -> Seat {
-        Seat { places: self.clone(), bytes, waits: false, bell: Bell::default() }
+        Seat {
+            places: self.clone(),
+            bytes,
+            waits: false,
+            bell: Bell::default(),
+        }
     }
 
     /// Gives room for more pieces than usual, or takes it away, as peers take so long to answer.
@@ -78,7 +86,8 @@ impl Seat {
     /// Waits until this pull may ask for a piece. Cancelled, it keeps its position.
     pub(crate) async fn room(&mut self) {
         if !std::mem::replace(&mut self.waits, true) {
-            self.places.change(|intake| intake.wait(self.bell.clone(), self.bytes));
+            self.places
+                .change(|intake| intake.wait(self.bell.clone(), self.bytes));
         }
         self.bell.0.notified().await;
         self.waits = false;
@@ -86,7 +95,8 @@ impl Seat {
 
     /// Does not wait any more.
     pub(crate) fn leave(&mut self) {
-        if std::mem::take(&mut self.waits) && !self.places.change(|intake| intake.leave(&self.bell)) {
+        if std::mem::take(&mut self.waits) && !self.places.change(|intake| intake.leave(&self.bell))
+        {
             // Its bell has rung meanwhile.
             self.pass_on();
             self.bell = Bell::default();
@@ -108,7 +118,8 @@ impl Drop for Seat {
 impl Place {
     /// The piece has come; `bytes` is its length.
     pub(crate) fn came(&self, bytes: u32) {
-        self.places.change(|intake| intake.came(bytes, Instant::now()));
+        self.places
+            .change(|intake| intake.came(bytes, Instant::now()));
     }
 }
 

@@ -97,7 +97,8 @@ impl Flights {
         let tasks: Vec<TaskId> = layers.iter().map(|(task, _)| *task).collect();
         self.admitted.note(&client, Instant::now());
         let stopping = self.stopping.clone();
-        self.loops.spawn(async move { stopping.run_until_cancelled(tracker.prepare(&tasks)).await });
+        self.loops
+            .spawn(async move { stopping.run_until_cancelled(tracker.prepare(&tasks)).await });
         lock(&self.prefetch.ahead).listed(client, &layers, Instant::now());
         if !self.prefetch.running.swap(true, Ordering::AcqRel) {
             self.loops.spawn(run(self.clone()));
@@ -109,10 +110,18 @@ impl Flights {
     pub(super) fn note_asked(self: &Arc<Self>, request: &BlobRequest) -> Option<AskedSeat> {
         let client = request.client.as_ref()?;
         let whole = request.range == (0..request.length);
-        let how = How { origin: request.origin.clone(), client: client.clone() };
-        let asked = lock(&self.prefetch.ahead).asked(client, request.task, whole, how, Instant::now())?;
+        let how = How {
+            origin: request.origin.clone(),
+            client: client.clone(),
+        };
+        let asked =
+            lock(&self.prefetch.ahead).asked(client, request.task, whole, how, Instant::now())?;
         self.prefetch.changed.notify_one();
-        Some(AskedSeat { flights: self.clone(), asked, given: false })
+        Some(AskedSeat {
+            flights: self.clone(),
+            asked,
+            given: false,
+        })
     }
 }
 
@@ -125,11 +134,18 @@ async fn run(flights: Arc<Flights>) {
         let (moves, deadline) = due(&flights);
         for next in moves {
             match next {
-                Move::Start { id, task, length, how } => {
+                Move::Start {
+                    id,
+                    task,
+                    length,
+                    how,
+                } => {
                     let stop = CancellationToken::new();
                     stops.insert(id, stop.clone());
                     let flights = flights.clone();
-                    pulls.spawn(async move { (id, fetch(&flights, task, length, how, &stop).await) });
+                    pulls.spawn(
+                        async move { (id, fetch(&flights, task, length, how, &stop).await) },
+                    );
                 }
                 Move::Stop { id } => {
                     lock(&prefetch.kept).remove(&id);
@@ -166,7 +182,8 @@ async fn run(flights: Arc<Flights>) {
 fn due(flights: &Flights) -> (Vec<Move<How>>, Option<Instant>) {
     let now = Instant::now();
     let mut ahead = lock(&flights.prefetch.ahead);
-    let moves: Vec<Move<How>> = std::iter::from_fn(|| ahead.poll(|task| flights.lacks(task), now)).collect();
+    let moves: Vec<Move<How>> =
+        std::iter::from_fn(|| ahead.poll(|task| flights.lacks(task), now)).collect();
     let unread = ahead.take_unread(now);
     let deadline = ahead.deadline();
     drop(ahead);
@@ -208,27 +225,52 @@ impl Drop for Place {
 }
 
 /// Pulls one layer until it is whole or `stop`.
-async fn fetch(flights: &Arc<Flights>, task: TaskId, length: u64, how: How, stop: &CancellationToken) -> End {
+async fn fetch(
+    flights: &Arc<Flights>,
+    task: TaskId,
+    length: u64,
+    how: How,
+    stop: &CancellationToken,
+) -> End {
     if let Some(blob) = flights.context.store.find(&task)
         && blob.state().borrow().outcome == Outcome::Complete
     {
         return End::Whole(blob, 0);
     }
-    let Some(url) = sibling(&how.origin.url, &task) else { return End::Failed(0) };
+    let Some(url) = sibling(&how.origin.url, &task) else {
+        return End::Failed(0);
+    };
     let origin = BlobOrigin { url, ..how.origin };
-    let request = BlobRequest { task, length, origin, range: 0..length, client: Some(how.client) };
-    let place =
-        match flights.join((task, length), &request.range, Some(Asker::of(&request)), None, FLIGHTS_AHEAD_MAX).await {
-            Ok(flight) => {
-                // One that was begun for no client has nobody's credentials.
-                let _ = flight.events.send(Event::Client(Box::new(Asker::of(&request)))).await;
-                Place::take(flight)
-            }
-            Err(error) => {
-                tracing::debug!(%task, %error, "a layer cannot be fetched ahead");
-                return End::Failed(0);
-            }
-        };
+    let request = BlobRequest {
+        task,
+        length,
+        origin,
+        range: 0..length,
+        client: Some(how.client),
+    };
+    let place = match flights
+        .join(
+            (task, length),
+            &request.range,
+            Some(Asker::of(&request)),
+            None,
+            FLIGHTS_AHEAD_MAX,
+        )
+        .await
+    {
+        Ok(flight) => {
+            // One that was begun for no client has nobody's credentials.
+            let _ = flight
+                .events
+                .send(Event::Client(Box::new(Asker::of(&request))))
+                .await;
+            Place::take(flight)
+        }
+        Err(error) => {
+            tracing::debug!(%task, %error, "a layer cannot be fetched ahead");
+            return End::Failed(0);
+        }
+    };
     flights.context.metrics.ahead.inc();
     tracing::debug!(%task, length, "a layer is fetched ahead");
     let blob = place.0.blob.clone();
@@ -239,7 +281,11 @@ async fn fetch(flights: &Arc<Flights>, task: TaskId, length: u64, how: How, stop
     };
     // Another client may be reading it: then it was not in vain.
     let read = !place.0.reading().is_empty();
-    let bytes = if read { 0 } else { fetched(blob.geometry(), &before, &blob.held()) };
+    let bytes = if read {
+        0
+    } else {
+        fetched(blob.geometry(), &before, &blob.held())
+    };
     match stopped {
         true => End::Stopped(bytes),
         false if blob.state().borrow().outcome == Outcome::Complete => End::Whole(blob, bytes),
@@ -249,14 +295,18 @@ async fn fetch(flights: &Arc<Flights>, task: TaskId, length: u64, how: How, stop
 
 /// Bytes of what is held now and was not before.
 fn fetched(geometry: &Geometry, before: &Bitmap, now: &Bitmap) -> u64 {
-    now.iter().filter(|piece| !before.contains(*piece)).map(|piece| u64::from(geometry.piece_length(piece))).sum()
+    now.iter()
+        .filter(|piece| !before.contains(*piece))
+        .map(|piece| u64::from(geometry.piece_length(piece)))
+        .sum()
 }
 
 /// The URL of another blob of the same repository, for one that is asked for in the plain form.
 fn sibling(url: &Uri, task: &TaskId) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/blobs/")?;
     let mut parts = url.clone().into_parts();
-    parts.path_and_query = Some(PathAndQuery::try_from(format!("{repository}/blobs/{}", task.content()?)).ok()?);
+    parts.path_and_query =
+        Some(PathAndQuery::try_from(format!("{repository}/blobs/{}", task.content()?)).ok()?);
     Uri::from_parts(parts).ok()
 }
 
@@ -269,9 +319,17 @@ mod tests {
     #[test]
     fn a_sibling_is_another_blob_of_the_same_repository() {
         let task = TaskId::blob(Digest::Sha256([7; 32]));
-        let url: Uri = "https://r.example:5000/v2/a/blobs/b/blobs/sha256:00?x=y".parse().unwrap();
-        let expected = format!("https://r.example:5000/v2/a/blobs/b/blobs/{}", Digest::Sha256([7; 32]));
+        let url: Uri = "https://r.example:5000/v2/a/blobs/b/blobs/sha256:00?x=y"
+            .parse()
+            .unwrap();
+        let expected = format!(
+            "https://r.example:5000/v2/a/blobs/b/blobs/{}",
+            Digest::Sha256([7; 32])
+        );
         assert_eq!(sibling(&url, &task).unwrap().to_string(), expected);
-        assert_eq!(sibling(&"https://r.example/v2/a".parse().unwrap(), &task), None);
+        assert_eq!(
+            sibling(&"https://r.example/v2/a".parse().unwrap(), &task),
+            None
+        );
     }
 }

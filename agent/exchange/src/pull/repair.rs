@@ -42,7 +42,11 @@ pub async fn run(flights: Arc<Flights>, every: Option<Duration>) {
 
 impl Flights {
     /// Gets a task from peers alone, and tells whether it is here; fails if it cannot be begun. A pull ends by itself when nobody delivers.
-    pub async fn fetch_from_peers(self: &Arc<Self>, task: TaskId, length: u64) -> Result<bool, PullError> {
+    pub async fn fetch_from_peers(
+        self: &Arc<Self>,
+        task: TaskId,
+        length: u64,
+    ) -> Result<bool, PullError> {
         self.fetch_for(task, length, None).await
     }
 
@@ -59,7 +63,9 @@ impl Flights {
         if self.context.transport.is_none() {
             return Ok(false);
         }
-        let flight = self.join((task, length), &(0..length), None, file, FLIGHTS_AHEAD_MAX).await?;
+        let flight = self
+            .join((task, length), &(0..length), None, file, FLIGHTS_AHEAD_MAX)
+            .await?;
         Ok(Place::take(flight).end().await.is_none() && self.whole(&task).is_some())
     }
 }

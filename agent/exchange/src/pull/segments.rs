@@ -56,7 +56,12 @@ impl Flights {
     /// Opens a file whose source does not say how long it is. `name` stands for the version that `origin` names.
     pub fn open_unmeasured(self: &Arc<Self>, name: TaskId, origin: BlobOrigin) -> BlobStream {
         let (client, mut given) = mpsc::channel(CHUNKS_AHEAD);
-        let file = File { flights: self.clone(), name, origin, inflow: Inflow::new(&self.context.limits) };
+        let file = File {
+            flights: self.clone(),
+            name,
+            origin,
+            inflow: Inflow::new(&self.context.limits),
+        };
         self.loops.spawn(async move { file.deliver(&client).await });
         stream::poll_fn(move |cx| given.poll_recv(cx)).boxed()
     }
@@ -64,7 +69,10 @@ impl Flights {
 
 /// How long the segment is that begins there, unless it is the last.
 fn segment_length(offset: u64) -> u64 {
-    LENGTHS.iter().find(|(before, _)| offset < *before).map_or(LENGTH_MAX, |(_, length)| *length)
+    LENGTHS
+        .iter()
+        .find(|(before, _)| offset < *before)
+        .map_or(LENGTH_MAX, |(_, length)| *length)
 }
 
 /// A file that a client wants.
@@ -89,7 +97,10 @@ impl File {
         let length = *ended.as_ref().unwrap_or(&0);
         let outcome = ended.map(|_| ());
         let name = origins::file(&self.origin);
-        let statement = self.inflow.account.close(name.clone(), length, began.elapsed(), None);
+        let statement = self
+            .inflow
+            .account
+            .close(name.clone(), length, began.elapsed(), None);
         flights.tell_of_file(&self.name, name, &statement, &outcome);
         if let Err(error) = outcome {
             // A client that has gone does not care.
@@ -100,7 +111,8 @@ impl File {
     /// The name of the segment that begins there.
     fn segment(&self, offset: u64) -> TaskId {
         let mut name = blake3::Hasher::new_derive_key(CONTEXT);
-        name.update(self.name.to_string().as_bytes()).update(&offset.to_le_bytes());
+        name.update(self.name.to_string().as_bytes())
+            .update(&offset.to_le_bytes());
         TaskId::file(*name.finalize().as_bytes())
     }
 
@@ -111,7 +123,11 @@ impl File {
             return Some(blob.geometry().length());
         }
         let home = context.tracker.homes(&segment).first().copied()?;
-        let known = context.tracker.register(home, RegisterRequest::new(segment, None, None)).await.ok()?;
+        let known = context
+            .tracker
+            .register(home, RegisterRequest::new(segment, None, None))
+            .await
+            .ok()?;
         known.geometry.map(|geometry| geometry.length())
     }
 }
@@ -140,21 +156,33 @@ impl Delivery {
     }
 
     /// Gives the client one segment after the other. Returns the file's length.
-    async fn run(self: Arc<Self>, client: &mpsc::Sender<Result<Bytes, PullError>>) -> Result<u64, PullError> {
+    async fn run(
+        self: Arc<Self>,
+        client: &mpsc::Sender<Result<Bytes, PullError>>,
+    ) -> Result<u64, PullError> {
         let finder = self.clone();
         let segments = stream::try_unfold(Some(0), move |offset| {
             let this = finder.clone();
             async move {
-                let Some(offset) = offset else { return Ok(None) };
+                let Some(offset) = offset else {
+                    return Ok(None);
+                };
                 let (length, usual) = (this.find(offset).await?, segment_length(offset));
                 if length > usual {
-                    return Err(PullError::Unsuited { reason: "members cut the file differently".to_owned() });
+                    return Err(PullError::Unsuited {
+                        reason: "members cut the file differently".to_owned(),
+                    });
                 }
                 // It goes on while the client reads nothing, since others may wait for what it holds.
                 let loops = this.file.flights.loops.clone();
-                let segment = AbortOnDropHandle::new(loops.spawn(async move { this.get(offset, length).await }));
+                let segment = AbortOnDropHandle::new(
+                    loops.spawn(async move { this.get(offset, length).await }),
+                );
                 let next = (length == usual).then_some(offset + length - 1);
-                Ok(Some((async { segment.await.unwrap_or(Err(PullError::Stopping)) }, next)))
+                Ok(Some((
+                    async { segment.await.unwrap_or(Err(PullError::Stopping)) },
+                    next,
+                )))
             }
         });
         let mut segments = std::pin::pin!(segments.try_buffered(SEGMENTS_AT_ONCE));
@@ -185,7 +213,9 @@ impl Delivery {
             if self.wait_for_source(offset).await? {
                 continue;
             }
-            let Some(claim) = self.turn(since).await else { continue };
+            let Some(claim) = self.turn(since).await else {
+                continue;
+            };
             // Who read the source may have come to its end since.
             if let Some(length) = self.file.length(offset).await {
                 return Ok(length);
@@ -196,17 +226,26 @@ impl Delivery {
 
     /// Gets a segment here that a member has, or has had.
     async fn get(&self, offset: u64, length: u64) -> Result<Arc<Blob>, PullError> {
-        let (segment, since, flights) = (self.file.segment(offset), Instant::now(), &self.file.flights);
+        let (segment, since, flights) = (
+            self.file.segment(offset),
+            Instant::now(),
+            &self.file.flights,
+        );
         let mut attempts = 0;
         loop {
             if let Some(blob) = flights.whole(&segment) {
                 // What follows was decided by the length that was said.
                 let same = blob.geometry().length() == length;
-                return same.then_some(blob).ok_or_else(|| OriginError::Changed.into());
+                return same
+                    .then_some(blob)
+                    .ok_or_else(|| OriginError::Changed.into());
             }
             if attempts < ATTEMPTS_MAX {
                 attempts += 1;
-                match flights.fetch_for(segment, length, Some(self.file.inflow.clone())).await {
+                match flights
+                    .fetch_for(segment, length, Some(self.file.inflow.clone()))
+                    .await
+                {
                     // A client that has been given nothing can have the source's own answer.
                     Err(error) if offset == 0 => return Err(error),
                     Err(_) => sleep(times::PAUSE).await,
@@ -233,12 +272,18 @@ impl Delivery {
             }
             present.clone()
         };
-        let Some(source) = source else { return Ok(false) };
+        let Some(source) = source else {
+            return Ok(false);
+        };
         let came = source.wait_for(offset).await;
         let Err(error) = came else { return came };
         // Several segments are waited for at once: one failure is one.
-        let is_new = lock(&self.source).take_if(|present| Arc::ptr_eq(present, &source)).is_some();
-        let before = self.failures.fetch_add(u32::from(is_new), Ordering::Relaxed);
+        let is_new = lock(&self.source)
+            .take_if(|present| Arc::ptr_eq(present, &source))
+            .is_some();
+        let before = self
+            .failures
+            .fetch_add(u32::from(is_new), Ordering::Relaxed);
         // A client that has been given nothing can have the source's own answer.
         if self.needed.load(Ordering::Relaxed) == 0 || before >= FAILURES_MAX {
             return Err(error);
@@ -254,7 +299,13 @@ impl Delivery {
         }
         let claim = Claim::ask(&self.file).await;
         if claim.is_none() {
-            let members = self.file.flights.context.tracker.roster().map_or(0, |roster| roster.borrow().members.len());
+            let members = self
+                .file
+                .flights
+                .context
+                .tracker
+                .roster()
+                .map_or(0, |roster| roster.borrow().members.len());
             sleep(times::MOMENT.max(times::PER_MEMBER * members as u32)).await;
         }
         claim

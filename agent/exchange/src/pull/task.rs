@@ -27,7 +27,8 @@ use darter_swarm::task::{Action, Fallback, OriginFailure, RunId, Task};
 use darter_swarm::times;
 use darter_swarm::wire::{Offer, Reply, SessionFrame};
 use darter_tracker::{
-    ErrorKind, LeaseId, NodeId, PieceIndex, PieceRange, PullPieceResponse, Tracker as _, TrackerError,
+    ErrorKind, LeaseId, NodeId, PieceIndex, PieceRange, PullPieceResponse, Tracker as _,
+    TrackerError,
 };
 use darter_transport::{Receiver, Sender};
 use darter_upstream::OriginError;
@@ -128,9 +129,26 @@ impl Driver {
         asker.into_iter().for_each(|asker| origins.offer(asker));
         let blob = &flight.blob;
         // Without a home nobody is asked for anything but the registry.
-        let homes = if alone { Vec::new() } else { flights.context.tracker.homes(blob.task()) };
-        let mut task = Task::new(*blob.task(), *blob.geometry(), blob.held(), homes, rand::rng().random(), now);
-        task.handle_parts(readers::together(blob.geometry().pieces(), [readers::part(blob.geometry(), range)]), now);
+        let homes = if alone {
+            Vec::new()
+        } else {
+            flights.context.tracker.homes(blob.task())
+        };
+        let mut task = Task::new(
+            *blob.task(),
+            *blob.geometry(),
+            blob.held(),
+            homes,
+            rand::rng().random(),
+            now,
+        );
+        task.handle_parts(
+            readers::together(
+                blob.geometry().pieces(),
+                [readers::part(blob.geometry(), range)],
+            ),
+            now,
+        );
         flights.context.metrics.active_tasks.inc();
         let mut standing = Standing::new(begun_for, blob.held().count(), now);
         if alone {
@@ -170,7 +188,9 @@ impl Driver {
         let mut pulse = tokio::time::interval(times::PULSE);
         pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let outcome = loop {
-            self.pull.task.handle_fetching_elsewhere(self.fetching.elsewhere(), Instant::now());
+            self.pull
+                .task
+                .handle_fetching_elsewhere(self.fetching.elsewhere(), Instant::now());
             self.perform();
             self.fetching.set(self.pull.task.fetching());
             lock(&self.flight.unshared).set(self.pull.task.unshared());
@@ -212,7 +232,9 @@ impl Driver {
     fn apply_all(&mut self, event: Event) -> Result<(), PullError> {
         self.apply(event)?;
         for _ in 1..EVENTS_AT_ONCE {
-            let Ok(event) = self.events.try_recv() else { break };
+            let Ok(event) = self.events.try_recv() else {
+                break;
+            };
             self.apply(event)?;
         }
         // Each has ended with its event.
@@ -234,7 +256,12 @@ impl Driver {
             Event::Session(session) => {
                 let (peer, offer, sender, receiver) = *session;
                 if self.pull.handle_offer(peer, offer, now) {
-                    self.talk(peer, sender, receiver, SessionFrame::Offer(execute::own_offer(&self.flight.blob)));
+                    self.talk(
+                        peer,
+                        sender,
+                        receiver,
+                        SessionFrame::Offer(execute::own_offer(&self.flight.blob)),
+                    );
                 }
             }
             Event::Connected(session) => {
@@ -269,7 +296,9 @@ impl Driver {
             Event::OriginPiece(run, piece) => self.pull.task.handle_origin_piece(run, piece, now),
             Event::OriginProgress(run) => self.pull.task.handle_origin_progress(run, now),
             Event::OriginWorks(run) => self.pull.task.handle_origin_works(run, now),
-            Event::OriginFailed(run, failure, error) => self.origin_failed(run, failure, &error, now)?,
+            Event::OriginFailed(run, failure, error) => {
+                self.origin_failed(run, failure, &error, now)?
+            }
             Event::Uploaded(piece) => self.pull.task.handle_uploaded(piece, now),
             // Who has gone does not look any more.
             Event::Look(answer) => drop(answer.send(self.look(None))),
@@ -281,7 +310,9 @@ impl Driver {
 
     fn replied(&mut self, home: NodeId, lease: Option<LeaseId>, mut reply: Reply, now: Instant) {
         match &mut reply {
-            Reply::Pulled(PullPieceResponse::Lease(lease)) if self.pull.task.is_offered(lease.pieces.first) => {
+            Reply::Pulled(PullPieceResponse::Lease(lease))
+                if self.pull.task.is_offered(lease.pieces.first) =>
+            {
                 self.standing.because(Reason::PeersSlow);
             }
             Reply::Pulled(response) => self.drop_foreign_pause(response),
@@ -302,29 +333,36 @@ impl Driver {
             let tracker = self.context().tracker.clone();
             match action {
                 Action::Register { home, request } => {
-                    self.call(home, None, async move { tracker.register(home, request).await.map(Reply::Registered) });
+                    self.call(home, None, async move {
+                        tracker.register(home, request).await.map(Reply::Registered)
+                    });
                 }
                 Action::Pull { home, mut request } => {
                     self.complete(&mut request);
-                    self.call(home, None, async move { tracker.pull_piece(home, request).await.map(Reply::Pulled) });
+                    self.call(home, None, async move {
+                        tracker.pull_piece(home, request).await.map(Reply::Pulled)
+                    });
                 }
                 Action::Report { home, mut request } => {
                     if let (Some(pause), Some(registry)) = (&mut request.pause.0, self.registry()) {
                         pause.registry = registry;
                     }
                     let lease = request.lease;
-                    self.call(
-                        home,
-                        lease,
-                        async move { tracker.report_piece(home, request).await.map(Reply::Reported) },
-                    );
+                    self.call(home, lease, async move {
+                        tracker
+                            .report_piece(home, request)
+                            .await
+                            .map(Reply::Reported)
+                    });
                 }
                 Action::Blame { home, request } => self.blame(home, request),
                 Action::Connect { peer } => self.connect(peer),
                 Action::Ask { peer } => self.ask(peer),
                 Action::Decline { peer } => self.turns.decline(peer),
                 Action::Cancel { peer, piece } => self.turns.cancel(peer, piece),
-                Action::Have { peers, pieces } => self.sessions.tell(&pieces, |peer| peers.contains(peer)),
+                Action::Have { peers, pieces } => {
+                    self.sessions.tell(&pieces, |peer| peers.contains(peer))
+                }
                 Action::Fetch { run, pieces } => self.fetch(run, pieces),
                 Action::ReadOn { run } => {
                     if let Some(open) = self.runs.get(&run) {
@@ -357,7 +395,9 @@ impl Driver {
         lease: Option<LeaseId>,
         call: impl Future<Output = Result<Reply, TrackerError>> + Send + 'static,
     ) {
-        self.spawn(async move { Event::Replied(home, lease, call.await.unwrap_or_else(Reply::Failed)) });
+        self.spawn(
+            async move { Event::Replied(home, lease, call.await.unwrap_or_else(Reply::Failed)) },
+        );
     }
 
     /// Runs a job whose outcome is an event. The loop owns it: it ends with the loop.

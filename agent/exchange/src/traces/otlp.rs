@@ -59,7 +59,16 @@ impl Collector {
     #[must_use]
     pub fn new(upstream: Arc<Upstream>, url: Uri, origin: Origin) -> (Traces, Self) {
         let (sender, spans) = mpsc::channel(WAITING_MAX);
-        (Traces(Some(sender)), Self { upstream, url, origin, spans, failing: false })
+        (
+            Traces(Some(sender)),
+            Self {
+                upstream,
+                url,
+                origin,
+                spans,
+                failing: false,
+            },
+        )
     }
 
     /// Sends what has come once a second until `stopping`, and then what is left.
@@ -79,7 +88,9 @@ impl Collector {
 
     async fn send_all(&mut self) {
         loop {
-            let spans: Vec<Span> = std::iter::from_fn(|| self.spans.try_recv().ok()).take(SPANS_MAX).collect();
+            let spans: Vec<Span> = std::iter::from_fn(|| self.spans.try_recv().ok())
+                .take(SPANS_MAX)
+                .collect();
             if spans.is_empty() {
                 return;
             }
@@ -96,7 +107,10 @@ impl Collector {
         };
         match &failed {
             Some(error) if !self.failing => {
-                tracing::warn!(error, "the collector takes no traces; they are dropped until it does");
+                tracing::warn!(
+                    error,
+                    "the collector takes no traces; they are dropped until it does"
+                );
             }
             None if self.failing => tracing::info!("the collector takes traces again"),
             _ => {}
@@ -108,12 +122,24 @@ impl Collector {
         let body = export(&self.origin, spans).to_string();
         let mut request = Request::new(ProxyBody::new(Full::new(Bytes::from(body))));
         (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.url.clone());
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        let answer = self.upstream.send(request).await.map_err(|error| chain(&error))?;
+        request
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let answer = self
+            .upstream
+            .send(request)
+            .await
+            .map_err(|error| chain(&error))?;
         let status = answer.status();
         // Read to its end, so that the connection can be used again. A longer answer closes it.
-        let _ = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        if status.is_success() { Ok(()) } else { Err(format!("it answered {status}")) }
+        let _ = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
+            .collect()
+            .await;
+        if status.is_success() {
+            Ok(())
+        } else {
+            Err(format!("it answered {status}"))
+        }
     }
 }
 
@@ -157,11 +183,17 @@ fn attributes(facts: &[(&str, Value)]) -> Value {
         Value::String(text) => json!({"stringValue": text}),
         number => json!({"intValue": number.to_string()}),
     };
-    facts.iter().map(|(key, fact)| json!({"key": key, "value": value(fact)})).collect()
+    facts
+        .iter()
+        .map(|(key, fact)| json!({"key": key, "value": value(fact)}))
+        .collect()
 }
 
 fn nanoseconds(time: SystemTime) -> String {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos().to_string()
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_nanos()
+        .to_string()
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -9,7 +9,10 @@ use super::*;
 
 #[test]
 fn who_gets_and_who_gives_write_into_one_trace() {
-    let (task, other) = (TaskId::blob(Digest::Sha256([1; 32])), TaskId::blob(Digest::Sha256([2; 32])));
+    let (task, other) = (
+        TaskId::blob(Digest::Sha256([1; 32])),
+        TaskId::blob(Digest::Sha256([2; 32])),
+    );
     let getter = NodeId::from_bytes([3; 16]);
     let ids = Ids::of(&task, getter);
     assert_eq!(ids, Ids::of(&task, getter));
@@ -21,19 +24,30 @@ fn who_gets_and_who_gives_write_into_one_trace() {
 fn spans_are_written_as_collectors_read_them() {
     let began = UNIX_EPOCH + Duration::from_nanos(1_700_000_000_000_000_001);
     let span = |step, error| Span {
-        ids: Ids { trace: [0xab; 16], pull: [1; 8] },
+        ids: Ids {
+            trace: [0xab; 16],
+            pull: [1; 8],
+        },
         step,
         name: "get a piece",
         side: Side::Asks,
         began,
         ended: began + Duration::from_secs(1),
-        facts: vec![("darter.piece", 7u32.into()), ("server.address", "10.0.0.1:15001".to_owned().into())],
+        facts: vec![
+            ("darter.piece", 7u32.into()),
+            ("server.address", "10.0.0.1:15001".to_owned().into()),
+        ],
         error,
     };
-    let origin = Origin { host: "worker-1".into(), cluster: "dc1".into(), instance: "02".into() };
+    let origin = Origin {
+        host: "worker-1".into(),
+        cluster: "dc1".into(),
+        instance: "02".into(),
+    };
     let spans = [span(None, None), span(Some([2; 8]), Some("no".to_owned()))];
     let export = otlp::export(&origin, &spans);
-    let [pull, step] = [0, 1].map(|at| export["resourceSpans"][0]["scopeSpans"][0]["spans"][at].clone());
+    let [pull, step] =
+        [0, 1].map(|at| export["resourceSpans"][0]["scopeSpans"][0]["spans"][at].clone());
     assert_eq!(
         pull,
         json!({
@@ -49,20 +63,40 @@ fn spans_are_written_as_collectors_read_them() {
             ],
         })
     );
-    assert_eq!((&step["spanId"], &step["parentSpanId"]), (&json!("0202020202020202"), &pull["spanId"]));
+    assert_eq!(
+        (&step["spanId"], &step["parentSpanId"]),
+        (&json!("0202020202020202"), &pull["spanId"])
+    );
     assert_eq!(step["status"], json!({"code": 2, "message": "no"}));
     let name = &export["resourceSpans"][0]["resource"]["attributes"][0];
-    assert_eq!(name, &json!({"key": "service.name", "value": {"stringValue": "darter"}}));
+    assert_eq!(
+        name,
+        &json!({"key": "service.name", "value": {"stringValue": "darter"}})
+    );
 }
 
 #[tokio::test]
 async fn a_collector_that_hangs_keeps_no_agent() {
     let hanging = testing::Origin::start(|_| Reply::Hang(Vec::new())).await;
     let (upstream, _) = testing::upstream();
-    let origin = Origin { host: "worker-1".into(), cluster: "dc1".into(), instance: "02".into() };
-    let (traces, collector) = Collector::new(upstream, hanging.url("/v1/traces").parse().unwrap(), origin);
-    let (task, getter) = (TaskId::blob(Digest::Sha256([1; 32])), NodeId::from_bytes([3; 16]));
-    let work = || Work { name: "pull", side: Side::Own, took: Duration::ZERO, facts: Vec::new(), error: None };
+    let origin = Origin {
+        host: "worker-1".into(),
+        cluster: "dc1".into(),
+        instance: "02".into(),
+    };
+    let (traces, collector) =
+        Collector::new(upstream, hanging.url("/v1/traces").parse().unwrap(), origin);
+    let (task, getter) = (
+        TaskId::blob(Digest::Sha256([1; 32])),
+        NodeId::from_bytes([3; 16]),
+    );
+    let work = || Work {
+        name: "pull",
+        side: Side::Own,
+        took: Duration::ZERO,
+        facts: Vec::new(),
+        error: None,
+    };
     traces.pull(&task, getter, work);
     let stopping = tokio_util::sync::CancellationToken::new();
     let running = tokio::spawn(collector.run(stopping.clone()));
@@ -70,5 +104,8 @@ async fn a_collector_that_hangs_keeps_no_agent() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     stopping.cancel();
-    tokio::time::timeout(Duration::from_secs(5), running).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(5), running)
+        .await
+        .unwrap()
+        .unwrap();
 }

@@ -37,7 +37,8 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 const LINGERING_MAX: usize = 4 * Tuning::DEFAULT.uploads;
 
 /// Serves a stream that began with [`Open::Images`].
-pub type ServeImages = Box<dyn Fn(Stream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
+pub type ServeImages =
+    Box<dyn Fn(Stream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
 
 /// Serves peers.
 pub struct Uploader {
@@ -77,7 +78,12 @@ struct Request {
 
 impl Desk {
     /// A peer wants a turn; tells when it has come. `None` is "busy".
-    fn line_up(&mut self, peer: NodeId, task: TaskId, holds: u32) -> Option<(Ticket, oneshot::Receiver<()>)> {
+    fn line_up(
+        &mut self,
+        peer: NodeId,
+        task: TaskId,
+        holds: u32,
+    ) -> Option<(Ticket, oneshot::Receiver<()>)> {
         let (ticket, steps) = self.uploads.request(task, peer, holds)?;
         let ((offer, offered), (serve, served)) = (oneshot::channel(), oneshot::channel());
         let request = Request {
@@ -101,11 +107,16 @@ impl Desk {
         (peer, task): (NodeId, TaskId),
         (piece, bytes): (PieceIndex, u32),
     ) -> Option<oneshot::Receiver<()>> {
-        let own = |request: &&mut Request| request.peer == peer && request.task == task && request.offer.is_none();
+        let own = |request: &&mut Request| {
+            request.peer == peer && request.task == task && request.offer.is_none()
+        };
         let served = self.requests.get_mut(&ticket).filter(own)?.served.take()?;
         let request = self.requests.get_mut(&ticket)?;
         request.taken = true;
-        let after = request.offered.map(|offered| offered.elapsed()).unwrap_or_default();
+        let after = request
+            .offered
+            .map(|offered| offered.elapsed())
+            .unwrap_or_default();
         let steps = self.uploads.take(ticket, piece, bytes, after);
         self.go_on(steps);
         Some(served)
@@ -128,7 +139,9 @@ impl Desk {
     fn go_on(&mut self, steps: Vec<Step>) {
         for step in steps {
             let (Step::Offer(ticket) | Step::Serve(ticket)) = step;
-            let Some(request) = self.requests.get_mut(&ticket) else { continue };
+            let Some(request) = self.requests.get_mut(&ticket) else {
+                continue;
+            };
             let told = match step {
                 Step::Offer(_) => {
                     request.offered = Some(Instant::now());
@@ -155,7 +168,11 @@ impl Drop for Slot {
     fn drop(&mut self) {
         self.uploader.desk(|desk| {
             // Once the piece was named, the turn belongs to whoever serves it.
-            if desk.requests.get(&self.ticket).is_some_and(|request| request.taken == self.taken) {
+            if desk
+                .requests
+                .get(&self.ticket)
+                .is_some_and(|request| request.taken == self.taken)
+            {
                 desk.finish(self.ticket);
             }
         });
@@ -175,7 +192,18 @@ impl Uploader {
     ) -> Arc<Self> {
         let (desk, lingering) = (Mutex::default(), Semaphore::new(LINGERING_MAX));
         let (limits, traces) = (flights.limits(), flights.traces());
-        let uploader = Self { store, flights, home, metrics, limits, traces, introductions, images, desk, lingering };
+        let uploader = Self {
+            store,
+            flights,
+            home,
+            metrics,
+            limits,
+            traces,
+            introductions,
+            images,
+            desk,
+            lingering,
+        };
         uploader.show_slots();
         Arc::new(uploader)
     }
@@ -192,7 +220,9 @@ impl Uploader {
             let room = Arc::new(Semaphore::new(STREAMS_MAX));
             loop {
                 // The semaphore is never closed.
-                let Ok(permit) = room.clone().acquire_owned().await else { return };
+                let Ok(permit) = room.clone().acquire_owned().await else {
+                    return;
+                };
                 tokio::select! {
                     () = stopping.cancelled() => break,
                     incoming = transport.accept() => {
@@ -210,16 +240,27 @@ impl Uploader {
                 }
             }
             // Sessions would stay open for as long as the other side likes: only uploads are waited for.
-            let done =
-                async { while self.desk(|desk| desk.uploads.active()) > 0 && streams.join_next().await.is_some() {} };
+            let done = async {
+                while self.desk(|desk| desk.uploads.active()) > 0
+                    && streams.join_next().await.is_some()
+                {}
+            };
             let _ = tokio::time::timeout(drain, done).await;
             streams.shutdown().await;
         })
     }
 
-    async fn serve(self: Arc<Self>, incoming: Incoming, transport: &Transport) -> Result<(), NetError> {
-        let Incoming { peer, mut stream, .. } = incoming;
-        let Ok(open) = tokio::time::timeout(times::TIMEOUT, stream.receive::<Open>()).await else { return Ok(()) };
+    async fn serve(
+        self: Arc<Self>,
+        incoming: Incoming,
+        transport: &Transport,
+    ) -> Result<(), NetError> {
+        let Incoming {
+            peer, mut stream, ..
+        } = incoming;
+        let Ok(open) = tokio::time::timeout(times::TIMEOUT, stream.receive::<Open>()).await else {
+            return Ok(());
+        };
         match open? {
             None => Ok(()),
             Some(Open::Call(call)) => {
@@ -233,11 +274,21 @@ impl Uploader {
             }
             Some(Open::Introduce) => stream.send_last(&self.introductions.own()).await,
             Some(Open::Images) => (self.images)(stream).await,
-            Some(Open::Ask { task, holds }) => self.line(peer, task, holds, stream, transport).await,
-            Some(Open::Piece { task, piece, ticket }) => {
-                let upload = self.clone().piece(peer, task, piece, Ticket(ticket), stream, transport);
+            Some(Open::Ask { task, holds }) => {
+                self.line(peer, task, holds, stream, transport).await
+            }
+            Some(Open::Piece {
+                task,
+                piece,
+                ticket,
+            }) => {
+                let upload =
+                    self.clone()
+                        .piece(peer, task, piece, Ticket(ticket), stream, transport);
                 // A timeout drops the stream, which tells the other side.
-                tokio::time::timeout(UPLOAD_TIMEOUT, upload).await.unwrap_or(Ok(()))
+                tokio::time::timeout(UPLOAD_TIMEOUT, upload)
+                    .await
+                    .unwrap_or(Ok(()))
             }
         }
     }
@@ -245,15 +296,27 @@ impl Uploader {
     async fn session(&self, peer: NodeId, offer: Offer, stream: Stream) -> Result<(), NetError> {
         let task = offer.task;
         let (sender, receiver) = stream.split();
-        let Err((mut sender, mut receiver)) = self.flights.session(peer, offer, sender, receiver).await else {
+        let Err((mut sender, mut receiver)) =
+            self.flights.session(peer, offer, sender, receiver).await
+        else {
             return Ok(());
         };
         // Nobody pulls it here: what is stored is offered, and nothing will be added.
         let ours = match self.store.find(&task) {
-            Some(blob) if matches!(blob.state().borrow().outcome, Outcome::Complete | Outcome::Incomplete) => {
+            Some(blob)
+                if matches!(
+                    blob.state().borrow().outcome,
+                    Outcome::Complete | Outcome::Incomplete
+                ) =>
+            {
                 crate::pull::own_offer(&blob)
             }
-            _ => Offer { task, geometry: None, have: None, home: None },
+            _ => Offer {
+                task,
+                geometry: None,
+                have: None,
+                home: None,
+            },
         };
         let serving = ours.have.is_some();
         sender.send(&SessionFrame::Offer(ours)).await?;
@@ -261,7 +324,9 @@ impl Uploader {
             sender.send(&SessionFrame::Finished).await?;
         }
         sender.finish();
-        while let Ok(frame) = tokio::time::timeout(times::MEMORY, receiver.receive::<SessionFrame>()).await {
+        while let Ok(frame) =
+            tokio::time::timeout(times::MEMORY, receiver.receive::<SessionFrame>()).await
+        {
             if frame?.is_none_or(|frame| frame == SessionFrame::Finished) {
                 break;
             }
@@ -286,7 +351,11 @@ impl Uploader {
             Some(blob) => blob.piece(piece).await.map_err(|error| {
                 tracing::debug!(%task, %error, "a piece is not served");
                 // What cannot be read at this moment is not gone: the home would take it off its list.
-                if matches!(error, StoreError::Unreadable { .. }) { PieceReply::Busy } else { PieceReply::NotHeld }
+                if matches!(error, StoreError::Unreadable { .. }) {
+                    PieceReply::Busy
+                } else {
+                    PieceReply::NotHeld
+                }
             }),
             None => Err(PieceReply::NotHeld),
         };
@@ -301,7 +370,9 @@ impl Uploader {
         let since = Instant::now();
         // The slot is held until the bytes have left, so that it is the link that uploads take turns on.
         let sending = async {
-            stream.send_last_with(&PieceReply::Piece { proof, length }, bytes).await?;
+            stream
+                .send_last_with(&PieceReply::Piece { proof, length }, bytes)
+                .await?;
             stream.deliver().await?;
             self.limits.upload.count(u64::from(length));
             // Before the slot goes to the next.
@@ -309,7 +380,9 @@ impl Uploader {
             Ok::<(), NetError>(())
         };
         // A stream that is dropped tells the other side.
-        let Some(sent) = hold_while_alive(slot, &self.lingering, || transport.received(peer), sending).await else {
+        let Some(sent) =
+            hold_while_alive(slot, &self.lingering, || transport.received(peer), sending).await
+        else {
             return Ok(());
         };
         sent?;
@@ -339,7 +412,9 @@ impl Uploader {
 
     fn show_slots(&self) {
         let slots = self.desk(|desk| desk.uploads.slots());
-        self.metrics.upload_slots.set(i64::try_from(slots).unwrap_or(i64::MAX));
+        self.metrics
+            .upload_slots
+            .set(i64::try_from(slots).unwrap_or(i64::MAX));
     }
 
     /// Offers a peer one turn after the other, for as long as it asks for them.
@@ -365,7 +440,11 @@ impl Uploader {
                         self.desk(|desk| desk.offered_now(slot.ticket));
                         granted
                     };
-                    if !wait_in_line(turn, (&mut sender, &mut receiver), &mut before, || transport.sent(peer)).await? {
+                    if !wait_in_line(turn, (&mut sender, &mut receiver), &mut before, || {
+                        transport.sent(peer)
+                    })
+                    .await?
+                    {
                         return Ok(());
                     }
                     slot
@@ -380,7 +459,11 @@ impl Uploader {
                 }
             };
             let rather = Added(self.name(slot.ticket, &task));
-            in_time(sender.send(&TurnReply::Turn { ticket: slot.ticket.0, rather })).await?;
+            in_time(sender.send(&TurnReply::Turn {
+                ticket: slot.ticket.0,
+                rather,
+            }))
+            .await?;
             before.push_back((slot, Instant::now()));
             // As many as usually leave at a time: who asks for more before it uses them loses the first.
             if before.len() > Tuning::DEFAULT.uploads {
@@ -413,12 +496,26 @@ impl Uploader {
         task: TaskId,
         holds: u32,
     ) -> Result<(Slot, oneshot::Receiver<()>), TurnReply> {
-        let held = |blob: Arc<Blob>| matches!(blob.state().borrow().outcome, Outcome::Complete | Outcome::Incomplete);
+        let held = |blob: Arc<Blob>| {
+            matches!(
+                blob.state().borrow().outcome,
+                Outcome::Complete | Outcome::Incomplete
+            )
+        };
         if !self.store.find(&task).is_some_and(held) {
             return Err(TurnReply::NotHeld);
         }
-        let (ticket, offered) = self.desk(|desk| desk.line_up(peer, task, holds)).ok_or(TurnReply::Busy)?;
-        Ok((Slot { uploader: self.clone(), ticket, taken: false }, offered))
+        let (ticket, offered) = self
+            .desk(|desk| desk.line_up(peer, task, holds))
+            .ok_or(TurnReply::Busy)?;
+        Ok((
+            Slot {
+                uploader: self.clone(),
+                ticket,
+                taken: false,
+            },
+            offered,
+        ))
     }
 
     /// Waits until what a peer takes on its turn is to be served, and tells it so; `None` if it was not its turn.
@@ -429,9 +526,18 @@ impl Uploader {
         piece: PieceIndex,
         stream: &mut Stream,
     ) -> Result<Option<Slot>, NetError> {
-        let bytes = self.store.find(&whose.1).map_or(0, |blob| blob.geometry().piece_size().bytes());
-        let Some(mut served) = self.desk(|desk| desk.take(ticket, whose, (piece, bytes))) else { return Ok(None) };
-        let slot = Slot { uploader: self.clone(), ticket, taken: true };
+        let bytes = self
+            .store
+            .find(&whose.1)
+            .map_or(0, |blob| blob.geometry().piece_size().bytes());
+        let Some(mut served) = self.desk(|desk| desk.take(ticket, whose, (piece, bytes))) else {
+            return Ok(None);
+        };
+        let slot = Slot {
+            uploader: self.clone(),
+            ticket,
+            taken: true,
+        };
         loop {
             match tokio::time::timeout(times::SIGN_OF_LIFE, &mut served).await {
                 Ok(granted) => return Ok(granted.ok().map(|()| slot)),
@@ -481,7 +587,9 @@ fn forget_stale(before: &mut VecDeque<(Slot, Instant)>) {
 
 /// What a peer does not let in for as long as a turn is kept is not waited for: its turns are others'.
 async fn in_time(said: impl Future<Output = Result<(), NetError>>) -> Result<(), NetError> {
-    tokio::time::timeout(times::GONE, said).await.unwrap_or(Err(NetError::Silent))
+    tokio::time::timeout(times::GONE, said)
+        .await
+        .unwrap_or(Err(NetError::Silent))
 }
 
 /// Carries an upload through, and gives its slot up as soon as the peer is silent; `None` if it is given up, as too many linger
@@ -515,7 +623,9 @@ async fn hold_while_alive<S, T>(
 
 impl std::fmt::Debug for Uploader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Uploader").field("active", &self.desk(|desk| desk.uploads.active())).finish_non_exhaustive()
+        f.debug_struct("Uploader")
+            .field("active", &self.desk(|desk| desk.uploads.active()))
+            .finish_non_exhaustive()
     }
 }
 
@@ -529,8 +639,14 @@ mod tests {
     async fn uploads_to_the_silent_are_bounded() {
         let begin = Instant::now();
         let never = std::future::pending::<()>();
-        assert_eq!(hold_while_alive((), &Semaphore::new(0), || 0, never).await, None);
-        assert!(begin.elapsed() <= times::SILENCE + 2 * times::PULSE, "it is given up at once");
+        assert_eq!(
+            hold_while_alive((), &Semaphore::new(0), || 0, never).await,
+            None
+        );
+        assert!(
+            begin.elapsed() <= times::SILENCE + 2 * times::PULSE,
+            "it is given up at once"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -553,6 +669,10 @@ mod tests {
         };
         let (sent, ()) = tokio::join!(upload, watch);
         assert!(sent.is_some());
-        assert_eq!(begin.elapsed().as_secs(), 5, "what was being sent was carried through");
+        assert_eq!(
+            begin.elapsed().as_secs(),
+            5,
+            "what was being sent was carried through"
+        );
     }
 }

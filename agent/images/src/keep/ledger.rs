@@ -23,13 +23,21 @@ pub(super) struct Ledger(BTreeMap<ImageName, KeepOrder>);
 impl Ledger {
     /// A missing or damaged file is an empty ledger; the other keepers fill it again.
     pub(super) fn read(file: &Path) -> Self {
-        let orders: Option<Vec<KeepOrder>> =
-            std::fs::read(file).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
-        Self(orders.into_iter().flatten().map(|order| (order.image.name.clone(), order)).collect())
+        let orders: Option<Vec<KeepOrder>> = std::fs::read(file)
+            .ok()
+            .and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        Self(
+            orders
+                .into_iter()
+                .flatten()
+                .map(|order| (order.image.name.clone(), order))
+                .collect(),
+        )
     }
 
     pub(super) async fn write(&self, file: &Path) -> io::Result<()> {
-        let bytes = postcard::to_stdvec(&self.0.values().collect::<Vec<_>>()).map_err(io::Error::other)?;
+        let bytes =
+            postcard::to_stdvec(&self.0.values().collect::<Vec<_>>()).map_err(io::Error::other)?;
         let path = file.with_extension("new");
         let mut new = tokio::fs::File::create(&path).await?;
         new.write_all(&bytes).await?;
@@ -40,7 +48,8 @@ impl Ledger {
 
     /// Brings the orders of rules in line with the number of `copies` that the rules want now.
     pub(super) fn follow_rules(&mut self, copies: impl Fn(&ImageName) -> u8) {
-        self.0.retain(|name, order| !order.is_by_rule || copies(name) > 0);
+        self.0
+            .retain(|name, order| !order.is_by_rule || copies(name) > 0);
         for order in self.0.values_mut().filter(|order| order.is_by_rule) {
             order.copies = copies(&order.image.name);
         }
@@ -53,9 +62,13 @@ impl Ledger {
             Some(held) => merge(held, order),
             None => Some(order),
         };
-        let Some(order) = order else { return KeepReply::Superseded };
+        let Some(order) = order else {
+            return KeepReply::Superseded;
+        };
         self.0.insert(name.clone(), order);
-        let is_sibling = |order: &KeepOrder| order.is_by_rule && order.image.name.repository() == name.repository();
+        let is_sibling = |order: &KeepOrder| {
+            order.is_by_rule && order.image.name.repository() == name.repository()
+        };
         if self.0.values().filter(|order| is_sibling(order)).count() > BY_RULE_MAX {
             self.remove_oldest(is_sibling);
         }
@@ -64,7 +77,9 @@ impl Ledger {
         }
         match self.0.get(&name) {
             None => KeepReply::Superseded,
-            Some(order) if self.0.len() > ORDERS_MAX || order.image.parts.len() > PARTS_MAX => KeepReply::Failed,
+            Some(order) if self.0.len() > ORDERS_MAX || order.image.parts.len() > PARTS_MAX => {
+                KeepReply::Failed
+            }
             Some(_) => KeepReply::Done,
         }
     }
@@ -87,11 +102,18 @@ impl Ledger {
 
     /// All blobs that are kept, with their lengths.
     pub(super) fn blobs(&self) -> BTreeMap<TaskId, u64> {
-        self.active().flat_map(|order| &order.image.parts).map(|part| (part.task(), part.length)).collect()
+        self.active()
+            .flat_map(|order| &order.image.parts)
+            .map(|part| (part.task(), part.length))
+            .collect()
     }
 
     fn remove_oldest(&mut self, among: impl Fn(&KeepOrder) -> bool) {
-        let oldest = self.0.values().filter(|order| among(order)).min_by_key(|order| order.image.named_at);
+        let oldest = self
+            .0
+            .values()
+            .filter(|order| among(order))
+            .min_by_key(|order| order.image.named_at);
         if let Some(name) = oldest.map(|order| order.image.name.clone()) {
             self.0.remove(&name);
         }
@@ -110,7 +132,12 @@ fn merge(mut held: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
     }
     held.image.named_at = held.image.named_at.max(new.image.named_at);
     // Nodes with other processors bring other platforms of one index.
-    let more: Vec<_> = new.image.parts.into_iter().filter(|part| !held.image.parts.contains(part)).collect();
+    let more: Vec<_> = new
+        .image
+        .parts
+        .into_iter()
+        .filter(|part| !held.image.parts.contains(part))
+        .collect();
     held.image.parts.extend(more);
     Some(held)
 }
@@ -126,34 +153,73 @@ mod tests {
     use crate::image::ImagePart;
 
     fn by_rule(name: &str, second: u64, parts: &[u8]) -> KeepOrder {
-        let parts =
-            parts.iter().map(|byte| ImagePart { digest: Digest::Sha256([*byte; 32]), length: 1, manifest: None });
+        let parts = parts.iter().map(|byte| ImagePart {
+            digest: Digest::Sha256([*byte; 32]),
+            length: 1,
+            manifest: None,
+        });
         let named_at = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
         KeepOrder {
-            image: Image { name: name.parse().unwrap(), named_at, parts: parts.collect() },
+            image: Image {
+                name: name.parse().unwrap(),
+                named_at,
+                parts: parts.collect(),
+            },
             copies: 2,
             is_by_rule: true,
         }
     }
 
     fn blobs(ledger: &Ledger) -> Vec<u8> {
-        ledger.blobs().keys().map(|task| task.digest().as_bytes()[0]).collect()
+        ledger
+            .blobs()
+            .keys()
+            .map(|task| task.digest().as_bytes()[0])
+            .collect()
     }
 
     #[test]
     fn the_later_order_for_a_name_counts() {
-        let by_command =
-            |second, copies, parts| KeepOrder { copies, is_by_rule: false, ..by_rule("r/a:1", second, parts) };
+        let by_command = |second, copies, parts| KeepOrder {
+            copies,
+            is_by_rule: false,
+            ..by_rule("r/a:1", second, parts)
+        };
         let mut ledger = Ledger::default();
         for (what, order, reply, kept) in [
-            ("the first order", by_rule("r/a:1", 5, &[1, 2]), Done, &[1, 2][..]),
-            ("another platform", by_rule("r/a:1", 3, &[1, 3]), Done, &[1, 2, 3]),
-            ("an older image", by_rule("r/a:1", 4, &[4]), Superseded, &[1, 2, 3]),
+            (
+                "the first order",
+                by_rule("r/a:1", 5, &[1, 2]),
+                Done,
+                &[1, 2][..],
+            ),
+            (
+                "another platform",
+                by_rule("r/a:1", 3, &[1, 3]),
+                Done,
+                &[1, 2, 3],
+            ),
+            (
+                "an older image",
+                by_rule("r/a:1", 4, &[4]),
+                Superseded,
+                &[1, 2, 3],
+            ),
             ("the tag moves", by_rule("r/a:1", 6, &[5]), Done, &[5]),
             ("a command", by_command(7, 3, &[5]), Done, &[5]),
-            ("the rule again", by_rule("r/a:1", 8, &[5]), Superseded, &[5]),
+            (
+                "the rule again",
+                by_rule("r/a:1", 8, &[5]),
+                Superseded,
+                &[5],
+            ),
             ("a release", by_command(9, 0, &[]), Done, &[]),
-            ("a node that missed the release", by_command(7, 3, &[5]), Superseded, &[]),
+            (
+                "a node that missed the release",
+                by_command(7, 3, &[5]),
+                Superseded,
+                &[],
+            ),
         ] {
             let mut next = ledger.clone();
             assert_eq!(next.insert(order), reply, "{what}");
@@ -169,11 +235,20 @@ mod tests {
         let mut ledger = Ledger::default();
         ledger.insert(by_rule("r/other:1", 0, &[0]));
         for number in 1..=7 {
-            assert_eq!(ledger.insert(by_rule(&format!("r/a:{number}"), number.into(), &[number])), Done);
+            assert_eq!(
+                ledger.insert(by_rule(&format!("r/a:{number}"), number.into(), &[number])),
+                Done
+            );
         }
         assert_eq!(ledger.clone().insert(by_rule("r/a:1", 1, &[1])), Superseded);
         assert_eq!(blobs(&ledger), [0, 3, 4, 5, 6, 7]);
         ledger.follow_rules(|name| if name.repository() == "r/other" { 4 } else { 0 });
-        assert_eq!(ledger.active().map(|order| order.copies).collect::<Vec<_>>(), [4]);
+        assert_eq!(
+            ledger
+                .active()
+                .map(|order| order.copies)
+                .collect::<Vec<_>>(),
+            [4]
+        );
     }
 }

@@ -11,10 +11,20 @@ use darter_tracker::Role;
 /// share layers.
 pub(super) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
-    let weight = |member: &Member| *blake3::hash(format!("{repository} {}", member.peer).as_bytes()).as_bytes();
+    let weight = |member: &Member| {
+        *blake3::hash(format!("{repository} {}", member.peer).as_bytes()).as_bytes()
+    };
     members.sort_by_cached_key(|member| (member.role != Role::Seed, weight(member)));
     let mut turns = BTreeMap::new();
-    let turn = |member: Member| (*turns.entry(member.zone).and_modify(|turn| *turn += 1).or_insert(0_usize), member);
+    let turn = |member: Member| {
+        (
+            *turns
+                .entry(member.zone)
+                .and_modify(|turn| *turn += 1)
+                .or_insert(0_usize),
+            member,
+        )
+    };
     let mut ranked: Vec<_> = members.into_iter().map(turn).collect();
     ranked.sort_by_key(|(turn, member)| (member.role != Role::Seed, *turn));
     ranked.into_iter().map(|(_, member)| member).collect()
@@ -35,7 +45,14 @@ mod tests {
             let address = SocketAddr::from(([10, 0, 0, number], 1));
             let role = if number == 0 { Role::Seed } else { Role::Node };
             let id = NodeId::from_bytes([number + run; 16]);
-            Member { id, gossip: address, peer: address, epoch: 1, role, zone: u16::from(number % 3) }
+            Member {
+                id,
+                gossip: address,
+                peer: address,
+                epoch: 1,
+                role,
+                zone: u16::from(number % 3),
+            }
         })
     }
 
@@ -45,11 +62,27 @@ mod tests {
         for repository in (0..100).map(|number| format!("r/{number}")) {
             let ranked = rank(&repository, members(0));
             assert_eq!(ranked[0].role, Role::Seed);
-            assert_eq!(ranked[..3].iter().map(|member| member.zone).collect::<BTreeSet<_>>().len(), 3);
+            assert_eq!(
+                ranked[..3]
+                    .iter()
+                    .map(|member| member.zone)
+                    .collect::<BTreeSet<_>>()
+                    .len(),
+                3
+            );
             let restarted = rank(&repository, members(100).rev());
-            assert!(ranked.iter().zip(restarted).all(|(before, after)| before.peer == after.peer));
+            assert!(
+                ranked
+                    .iter()
+                    .zip(restarted)
+                    .all(|(before, after)| before.peer == after.peer)
+            );
             used.insert(ranked[1].peer);
         }
-        assert_eq!(used.len(), 8, "repositories spread over all nodes outside the seed's zone");
+        assert_eq!(
+            used.len(),
+            8,
+            "repositories spread over all nodes outside the seed's zone"
+        );
     }
 }

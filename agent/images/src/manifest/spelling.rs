@@ -71,7 +71,9 @@ fn is_in_other_letters(name: &str) -> bool {
 
 /// A name as encoding/json of Go compares it. Both ways, since the long s and the sign for kelvin are letters to it too.
 fn folded(name: &str) -> impl Iterator<Item = char> {
-    name.chars().flat_map(char::to_lowercase).flat_map(char::to_uppercase)
+    name.chars()
+        .flat_map(char::to_lowercase)
+        .flat_map(char::to_uppercase)
 }
 
 #[cfg(test)]
@@ -80,10 +82,25 @@ mod tests {
 
     #[test]
     fn names_are_compared_as_in_go() {
-        for name in ["URLs", "mediatype", "LAYERS", "layer\u{17f}", "Digest", "\u{17f}ize"] {
+        for name in [
+            "URLs",
+            "mediatype",
+            "LAYERS",
+            "layer\u{17f}",
+            "Digest",
+            "\u{17f}ize",
+        ] {
             assert!(is_in_other_letters(name), "{name}");
         }
-        for name in ["urls", "mediaType", "url", "layers ", "schemaVersion", "org.example.size", ""] {
+        for name in [
+            "urls",
+            "mediaType",
+            "url",
+            "layers ",
+            "schemaVersion",
+            "org.example.size",
+            "",
+        ] {
             assert!(!is_in_other_letters(name), "{name}");
         }
     }

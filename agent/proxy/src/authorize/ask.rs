@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use darter_upstream::{Asked, BlobOrigin, OriginError, Upstream, is_encoded, strip_hop_by_hop};
 use http::header::{
-    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_TYPE, ETAG, EXPIRES, HeaderMap, HeaderValue, LAST_MODIFIED, WARNING,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_TYPE, ETAG, EXPIRES, HeaderMap, HeaderValue,
+    LAST_MODIFIED, WARNING,
 };
 use http::{HeaderName, Method, StatusCode};
 
@@ -26,7 +27,9 @@ const SAID_AGAIN: [HeaderName; 9] = [
 
 /// Asks the registry.
 pub(super) async fn blob(upstream: &Upstream, origin: &BlobOrigin, question: &Question) -> Verdict {
-    let Some(_turn) = upstream.question(&question.repository.registry).await else { return Verdict::PassThrough };
+    let Some(_turn) = upstream.question(&question.repository.registry).await else {
+        return Verdict::PassThrough;
+    };
     match head_or_first_byte(upstream, origin, &[]).await {
         Ok(asked) => verdict(asked, question).await,
         Err(error) => unanswered(error),
@@ -35,7 +38,9 @@ pub(super) async fn blob(upstream: &Upstream, origin: &BlobOrigin, question: &Qu
 
 /// Asks a source about a file that is named by its URL.
 pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str) -> Verdict {
-    let Some(_turn) = upstream.question(source).await else { return Verdict::PassThrough };
+    let Some(_turn) = upstream.question(source).await else {
+        return Verdict::PassThrough;
+    };
     // A wrong password is one failed login: some servers lock an account after a few.
     let asked = match head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await {
         Ok(asked) => asked,
@@ -69,7 +74,11 @@ async fn head_or_first_byte(
     let limited = asked.by_registry && status == StatusCode::TOO_MANY_REQUESTS;
     let hides_length = status.is_success()
         && asked.blob_length().is_none()
-        && asked.response.headers().get(ACCEPT_RANGES).is_some_and(|unit| unit == "bytes");
+        && asked
+            .response
+            .headers()
+            .get(ACCEPT_RANGES)
+            .is_some_and(|unit| unit == "bytes");
     if (status.is_client_error() && !limited && !final_to_head.contains(&status))
         || status == StatusCode::NOT_IMPLEMENTED
         || hides_length
@@ -84,11 +93,14 @@ async fn verdict(asked: Asked, question: &Question) -> Verdict {
         return refused(asked).await;
     }
     let headers = asked.response.headers();
-    let another = headers.get(DIGEST).is_some_and(|said| said.as_bytes() != question.digest.to_string().as_bytes());
+    let another = headers
+        .get(DIGEST)
+        .is_some_and(|said| said.as_bytes() != question.digest.to_string().as_bytes());
     match asked.blob_length() {
-        Some(length) if length > 0 && !is_encoded(headers) && !another => {
-            Verdict::Granted { length, headers: said_again(headers) }
-        }
+        Some(length) if length > 0 && !is_encoded(headers) && !another => Verdict::Granted {
+            length,
+            headers: said_again(headers),
+        },
         _ => Verdict::PassThrough,
     }
 }
@@ -105,11 +117,20 @@ async fn refused(asked: Asked) -> Verdict {
 fn unanswered(error: OriginError) -> Verdict {
     // One that limits the rate or is overloaded has not said whether the client may have it.
     let undecided = error.is_down() || matches!(error, OriginError::Busy { .. });
-    if undecided { Verdict::Unavailable(Arc::new(error)) } else { Verdict::PassThrough }
+    if undecided {
+        Verdict::Unavailable(Arc::new(error))
+    } else {
+        Verdict::PassThrough
+    }
 }
 
 pub(super) fn said_again(headers: &HeaderMap) -> HeaderMap {
-    let all = |name| headers.get_all(name).iter().map(move |value| (HeaderName::clone(name), value.clone()));
+    let all = |name| {
+        headers
+            .get_all(name)
+            .iter()
+            .map(move |value| (HeaderName::clone(name), value.clone()))
+    };
     let mut said: HeaderMap = SAID_AGAIN.iter().flat_map(all).collect();
     // Whatever the registry can do, the agent serves ranges.
     said.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));

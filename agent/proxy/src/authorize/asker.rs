@@ -20,13 +20,23 @@ impl Asker {
     /// Who sent these headers.
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let credential = Credential::of(headers);
-        Self { credential, known_as: if has_open_token(headers) { Self::anybody() } else { credential } }
+        Self {
+            credential,
+            known_as: if has_open_token(headers) {
+                Self::anybody()
+            } else {
+                credential
+            },
+        }
     }
 
     /// The same with a part of the URL that may hold a credential.
     pub(super) fn with_query(self, query: Option<&str>) -> Self {
         let with = |credential: Credential| credential.with_query(query);
-        Self { credential: with(self.credential), known_as: with(self.known_as) }
+        Self {
+            credential: with(self.credential),
+            known_as: with(self.known_as),
+        }
     }
 
     /// As whom those are known who come with nothing.
@@ -36,8 +46,13 @@ impl Asker {
 
     /// Whether a registry has refused him. To be sent for a token that anybody gets is no refusal.
     pub(super) fn is_refused_by<B>(&self, answer: &Response<B>) -> bool {
-        let challenge = answer.headers().get(WWW_AUTHENTICATE).map_or(&[][..], |value| value.as_bytes());
-        let sent_for_token = challenge.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer"));
+        let challenge = answer
+            .headers()
+            .get(WWW_AUTHENTICATE)
+            .map_or(&[][..], |value| value.as_bytes());
+        let sent_for_token = challenge
+            .get(..6)
+            .is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer"));
         match answer.status() {
             StatusCode::UNAUTHORIZED => !(sent_for_token && self.credential == Self::anybody()),
             status => status == StatusCode::FORBIDDEN,
@@ -59,14 +74,21 @@ struct Claims {
 /// of such tokens, and that of Quay, whose users cannot have this name.
 fn has_open_token(headers: &HeaderMap) -> bool {
     let mut others = headers.clone();
-    let Some(token) = others.remove(AUTHORIZATION) else { return false };
+    let Some(token) = others.remove(AUTHORIZATION) else {
+        return false;
+    };
     let claims = token.to_str().ok().and_then(|text| {
         let (scheme, token) = text.split_once(' ')?;
-        let claims = token.trim().split('.').nth(1).filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
+        let claims = token
+            .trim()
+            .split('.')
+            .nth(1)
+            .filter(|_| scheme.eq_ignore_ascii_case("bearer"))?;
         serde_json::from_slice::<Claims>(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
     });
-    claims.is_some_and(|Claims { iss, sub }| sub == "(anonymous)" || (sub.is_empty() && iss == "auth.docker.io"))
-        && headers.get_all(AUTHORIZATION).iter().count() == 1
+    claims.is_some_and(|Claims { iss, sub }| {
+        sub == "(anonymous)" || (sub.is_empty() && iss == "auth.docker.io")
+    }) && headers.get_all(AUTHORIZATION).iter().count() == 1
         && Credential::of(&others) == Asker::anybody()
 }
 
@@ -82,14 +104,21 @@ mod tests {
     #[test]
     fn a_token_for_anybody_is_known_and_no_other_is_taken_for_one() {
         let is_anybody = |headers: &[(&'static str, &str)]| {
-            let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            let headers = headers
+                .iter()
+                .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             let mut map = HeaderMap::new();
             headers.for_each(|(name, value): (http::HeaderName, _)| _ = map.append(name, value));
             Asker::of(&map).known_as == Asker::anybody()
         };
         let hub = bearer(r#"{"iss":"auth.docker.io","sub":"","access":[]}"#);
-        assert!(is_anybody(&[]) && is_anybody(&[("user-agent", "docker"), ("authorization", &hub)]));
-        assert!(is_anybody(&[("authorization", &bearer(r#"{"iss":"quay","sub":"(anonymous)"}"#))]));
+        assert!(
+            is_anybody(&[]) && is_anybody(&[("user-agent", "docker"), ("authorization", &hub)])
+        );
+        assert!(is_anybody(&[(
+            "authorization",
+            &bearer(r#"{"iss":"quay","sub":"(anonymous)"}"#)
+        )]));
         for somebody in [
             bearer(r#"{"iss":"auth.docker.io","sub":"alice"}"#),
             bearer(r#"{"iss":"auth.docker.io"}"#),
@@ -101,20 +130,36 @@ mod tests {
         ] {
             assert!(!is_anybody(&[("authorization", &somebody)]), "{somebody}");
         }
-        assert!(!is_anybody(&[("authorization", &hub), ("cookie", "session=1")]));
-        assert!(!is_anybody(&[("authorization", &hub), ("authorization", "Basic alice")]));
+        assert!(!is_anybody(&[
+            ("authorization", &hub),
+            ("cookie", "session=1")
+        ]));
+        assert!(!is_anybody(&[
+            ("authorization", &hub),
+            ("authorization", "Basic alice")
+        ]));
     }
 
     #[test]
     fn to_be_sent_for_a_token_is_no_refusal() {
         let refuses = |with: &[(&'static str, &str)], status: u16, challenge: &str| {
-            let headers = with.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-            let answer = Response::builder().status(status).header(WWW_AUTHENTICATE, challenge).body(()).unwrap();
+            let headers = with
+                .iter()
+                .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+                .collect();
+            let answer = Response::builder()
+                .status(status)
+                .header(WWW_AUTHENTICATE, challenge)
+                .body(())
+                .unwrap();
             Asker::of(&headers).is_refused_by(&answer)
         };
         let alice = [("authorization", "Basic alice")];
         assert!(!refuses(&[], 401, "Bearer realm=\"https://a/\""));
-        assert!(refuses(&[], 401, "Basic realm=\"r\"") && refuses(&[], 403, "Bearer realm=\"https://a/\""));
+        assert!(
+            refuses(&[], 401, "Basic realm=\"r\"")
+                && refuses(&[], 403, "Bearer realm=\"https://a/\"")
+        );
         assert!(refuses(&alice, 401, "Bearer realm=\"https://a/\"") && !refuses(&alice, 404, ""));
     }
 }

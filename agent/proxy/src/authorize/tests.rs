@@ -23,7 +23,9 @@ const BOB: &[(&str, &str)] = &[("authorization", "Basic bob")];
 const NOBODY: &[(&str, &str)] = &[];
 
 fn digest(letter: char) -> Digest {
-    format!("sha256:{}", letter.to_string().repeat(64)).parse().unwrap()
+    format!("sha256:{}", letter.to_string().repeat(64))
+        .parse()
+        .unwrap()
 }
 
 /// One agent's authorizer in front of one registry.
@@ -34,27 +36,53 @@ struct Front {
 }
 
 impl Front {
-    async fn start(policy: WhenRegistryDown, handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
+    async fn start(
+        policy: WhenRegistryDown,
+        handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
+    ) -> Self {
         let registry = Origin::start(handler).await;
         let base = registry.url("");
-        Self { authorizer: Authorizer::new(upstream().0, policy), registry, base }
+        Self {
+            authorizer: Authorizer::new(upstream().0, policy),
+            registry,
+            base,
+        }
     }
 
     fn repository(&self, name: &str) -> Repository {
-        Repository { registry: self.base.clone(), name: name.to_owned() }
+        Repository {
+            registry: self.base.clone(),
+            name: name.to_owned(),
+        }
     }
 
     async fn ask(&self, who: &[(&str, &str)], name: &str, letter: char) -> Verdict {
         let url = format!("{}/v2/{name}/blobs/{}", self.base, digest(letter));
-        self.authorizer.blob(&origin(&url, who), &self.repository(name), &digest(letter)).await
+        self.authorizer
+            .blob(&origin(&url, who), &self.repository(name), &digest(letter))
+            .await
     }
 
     fn show_manifest(&self, who: &[(&str, &str)], name: &str, letter: char, size: u64) {
-        let body = format!(r#"{{"layers":[{{"digest":"{}","size":{size}}}]}}"#, digest(letter));
+        let body = format!(
+            r#"{{"layers":[{{"digest":"{}","size":{size}}}]}}"#,
+            digest(letter)
+        );
         let headers = origin("http://x/", who).headers;
         let content_type = "application/vnd.oci.image.manifest.v1+json";
-        let manifest = self.authorizer.saw_manifest(&self.repository(name), &headers, content_type, body.as_bytes());
-        assert_eq!(manifest.blobs, [Descriptor { digest: digest(letter), size }]);
+        let manifest = self.authorizer.saw_manifest(
+            &self.repository(name),
+            &headers,
+            content_type,
+            body.as_bytes(),
+        );
+        assert_eq!(
+            manifest.blobs,
+            [Descriptor {
+                digest: digest(letter),
+                size
+            }]
+        );
     }
 
     fn questions(&self) -> usize {
@@ -66,8 +94,20 @@ impl Front {
 fn alices(seen: &Seen) -> Reply {
     match seen.header("authorization") {
         Some("Basic alice") => serve(seen, BLOB, &[("etag", "\"e\"")]),
-        Some(_) => Reply::Say(reply(403, &[], if seen.method == "GET" { NO_IN_WORDS } else { b"" })),
-        None => Reply::Say(reply(401, &[("www-authenticate", "Basic realm=\"r\"")], b"")),
+        Some(_) => Reply::Say(reply(
+            403,
+            &[],
+            if seen.method == "GET" {
+                NO_IN_WORDS
+            } else {
+                b""
+            },
+        )),
+        None => Reply::Say(reply(
+            401,
+            &[("www-authenticate", "Basic realm=\"r\"")],
+            b"",
+        )),
     }
 }
 
@@ -75,9 +115,11 @@ fn alices(seen: &Seen) -> Reply {
 async fn moody() -> (Front, Arc<AtomicU16>) {
     let status = Arc::new(AtomicU16::new(200));
     let says = status.clone();
-    let front = Front::start(WhenRegistryDown::Seen, move |seen| match says.load(Ordering::SeqCst) {
-        200 => alices(seen),
-        status => Reply::Say(reply(status, &[("retry-after", "9")], b"")),
+    let front = Front::start(WhenRegistryDown::Seen, move |seen| {
+        match says.load(Ordering::SeqCst) {
+            200 => alices(seen),
+            status => Reply::Say(reply(status, &[("retry-after", "9")], b"")),
+        }
     });
     (front.await, status)
 }
@@ -110,23 +152,41 @@ async fn each_client_gets_what_the_registry_would_give_it() {
     for _ in 0..3 {
         let verdict = front.ask(ALICE, "a", 'd').await;
         assert_eq!(granted(&verdict), LENGTH);
-        let Verdict::Granted { headers, .. } = verdict else { unreachable!() };
+        let Verdict::Granted { headers, .. } = verdict else {
+            unreachable!()
+        };
         assert_eq!(
             (&headers["etag"], &headers["accept-ranges"]),
             (&"\"e\"".parse().unwrap(), &"bytes".parse().unwrap())
         );
         assert!(!headers.contains_key("content-length"));
         let answer = refused(front.ask(BOB, "a", 'd').await);
-        assert_eq!((answer.status().as_u16(), &answer.body()[..]), (403, NO_IN_WORDS));
+        assert_eq!(
+            (answer.status().as_u16(), &answer.body()[..]),
+            (403, NO_IN_WORDS)
+        );
         let answer = refused(front.ask(NOBODY, "a", 'd').await);
         assert_eq!(
-            (answer.status().as_u16(), &answer.headers()["www-authenticate"]),
+            (
+                answer.status().as_u16(),
+                &answer.headers()["www-authenticate"]
+            ),
             (401, &"Basic realm=\"r\"".parse().unwrap())
         );
-        assert_eq!(refused(front.ask(&[("cookie", "Basic alice")], "a", 'd').await).status(), 401);
+        assert_eq!(
+            refused(front.ask(&[("cookie", "Basic alice")], "a", 'd').await).status(),
+            401
+        );
     }
     // One question each: yes and no are kept. A no is asked for in words.
-    let asked = |method| front.registry.seen().iter().filter(|seen| seen.method == method).count();
+    let asked = |method| {
+        front
+            .registry
+            .seen()
+            .iter()
+            .filter(|seen| seen.method == method)
+            .count()
+    };
     assert_eq!((asked("HEAD"), asked("GET")), (4, 3));
     // Another blob or repository is another question.
     front.ask(ALICE, "a", 'e').await;
@@ -157,7 +217,14 @@ async fn a_hundred_clients_ask_one_question() {
 async fn a_blob_that_is_missing_is_asked_for_once_in_five_seconds() {
     let (front, status) = moody().await;
     status.store(404, Ordering::SeqCst);
-    let questions = || front.registry.seen().iter().filter(|seen| seen.method == "HEAD").count();
+    let questions = || {
+        front
+            .registry
+            .seen()
+            .iter()
+            .filter(|seen| seen.method == "HEAD")
+            .count()
+    };
     for _ in 0..10 {
         assert_eq!(refused(front.ask(ALICE, "a", 'd').await).status(), 404);
     }
@@ -195,10 +262,15 @@ async fn a_registry_that_fetches_first_is_not_waited_for_by_whom_it_let_in() {
         // From here on nothing can come: the clock jumps to the next timer.
         tokio::time::pause();
         let (began, verdict) = (Instant::now(), asking.await);
-        assert!(began.elapsed() < 2 * LET_IN_PATIENCE, "timers are rounded up");
+        assert!(
+            began.elapsed() < 2 * LET_IN_PATIENCE,
+            "timers are rounded up"
+        );
         tokio::time::resume();
         match policy {
-            WhenRegistryDown::Deny => assert!(matches!(verdict, Verdict::PassThrough), "{verdict:?}"),
+            WhenRegistryDown::Deny => {
+                assert!(matches!(verdict, Verdict::PassThrough), "{verdict:?}")
+            }
             _ => assert_eq!(granted(&verdict), 5),
         }
     }
@@ -232,7 +304,9 @@ async fn a_manifest_speaks_for_its_blobs_to_whom_it_was_given() {
     front.show_manifest(BOB, "a", 'd', 77);
     let verdict = front.ask(BOB, "a", 'd').await;
     assert_eq!((granted(&verdict), front.questions()), (77, 0));
-    let Verdict::Granted { headers, .. } = verdict else { unreachable!() };
+    let Verdict::Granted { headers, .. } = verdict else {
+        unreachable!()
+    };
     for (name, value) in [
         ("content-type", "application/octet-stream".to_owned()),
         ("docker-content-digest", digest('d').to_string()),
@@ -249,7 +323,12 @@ async fn a_manifest_speaks_for_its_blobs_to_whom_it_was_given() {
     refused(front.ask(NOBODY, "a", 'd').await);
     assert_eq!(front.questions(), 6);
     let url = format!("{}/v2/a/blobs/{}?key=1", front.base, digest('d'));
-    refused(front.authorizer.blob(&origin(&url, BOB), &front.repository("a"), &digest('d')).await);
+    refused(
+        front
+            .authorizer
+            .blob(&origin(&url, BOB), &front.repository("a"), &digest('d'))
+            .await,
+    );
     // What the registry says about a length outlives what a manifest claims.
     granted(&front.ask(ALICE, "a", 'd').await);
     front.show_manifest(BOB, "a", 'd', 77);
@@ -284,14 +363,21 @@ async fn when_the_registry_is_down_the_policy_decides() {
                     assert_eq!(length, if name == "a" { LENGTH } else { 5 });
                 }
                 Verdict::Unavailable(error) => {
-                    assert!(error.is_down() && !allowed, "{policy:?} {who:?} {name} {letter}: {error}");
+                    assert!(
+                        error.is_down() && !allowed,
+                        "{policy:?} {who:?} {name} {letter}: {error}"
+                    );
                 }
                 other => panic!("{other:?}"),
             }
         }
         pass(SEEN).await;
         let verdict = front.ask(ALICE, "a", 'd').await;
-        assert_eq!(matches!(verdict, Verdict::Granted { .. }), policy == WhenRegistryDown::Allow, "{verdict:?}");
+        assert_eq!(
+            matches!(verdict, Verdict::Granted { .. }),
+            policy == WhenRegistryDown::Allow,
+            "{verdict:?}"
+        );
     }
 }
 
@@ -303,18 +389,35 @@ async fn a_registry_with_trouble_is_down_and_one_that_refuses_is_not() {
         status.store(trouble, Ordering::SeqCst);
         pass(YES).await;
         assert_eq!(granted(&front.ask(ALICE, "a", 'd').await), LENGTH);
-        assert!(matches!(front.ask(BOB, "a", 'd').await, Verdict::Unavailable(_)));
+        assert!(matches!(
+            front.ask(BOB, "a", 'd').await,
+            Verdict::Unavailable(_)
+        ));
     }
     // One that limits the rate has not said no. Who was not let in before gets its own words.
     status.store(429, Ordering::SeqCst);
     pass(Duration::from_secs(9)).await;
     assert_eq!(granted(&front.ask(ALICE, "a", 'd').await), LENGTH);
-    let Verdict::Unavailable(error) = front.ask(BOB, "a", 'd').await else { panic!("he was never let in") };
-    let OriginError::Busy { answer: Some(answer), .. } = &*error else { panic!("{error}") };
-    assert_eq!((answer.status().as_u16(), &answer.headers()["retry-after"]), (429, &"9".parse().unwrap()));
+    let Verdict::Unavailable(error) = front.ask(BOB, "a", 'd').await else {
+        panic!("he was never let in")
+    };
+    let OriginError::Busy {
+        answer: Some(answer),
+        ..
+    } = &*error
+    else {
+        panic!("{error}")
+    };
+    assert_eq!(
+        (answer.status().as_u16(), &answer.headers()["retry-after"]),
+        (429, &"9".parse().unwrap())
+    );
     // Until then nobody asks it with his credentials.
     let questions = front.questions();
-    assert!(matches!(front.ask(BOB, "a", 'e').await, Verdict::Unavailable(_)));
+    assert!(matches!(
+        front.ask(BOB, "a", 'e').await,
+        Verdict::Unavailable(_)
+    ));
     assert_eq!(front.questions(), questions);
     pass(Duration::from_secs(9)).await;
     // Who is refused is no longer one that was seen.
@@ -323,7 +426,10 @@ async fn a_registry_with_trouble_is_down_and_one_that_refuses_is_not() {
     refused(front.ask(ALICE, "a", 'd').await);
     status.store(500, Ordering::SeqCst);
     pass(NO).await;
-    assert!(matches!(front.ask(ALICE, "a", 'd').await, Verdict::Unavailable(_)));
+    assert!(matches!(
+        front.ask(ALICE, "a", 'd').await,
+        Verdict::Unavailable(_)
+    ));
 }
 
 #[tokio::test]
@@ -331,11 +437,25 @@ async fn what_the_agent_will_not_ask_is_not_a_registry_that_is_down() {
     let registry = Origin::start(alices).await;
     // Nobody has configured that the registry is on this machine.
     let authorizer = Authorizer::new(upstream_with(&[]).0, WhenRegistryDown::Allow);
-    let repository = Repository { registry: registry.url(""), name: "a".to_owned() };
+    let repository = Repository {
+        registry: registry.url(""),
+        name: "a".to_owned(),
+    };
     let body = format!(r#"{{"layers":[{{"digest":"{}","size":5}}]}}"#, digest('d'));
     let content_type = "application/vnd.oci.image.manifest.v1+json";
-    authorizer.saw_manifest(&repository, &HeaderMap::new(), content_type, body.as_bytes());
-    let verdict = authorizer.blob(&origin(&registry.url("/v2/a/blobs/d"), ALICE), &repository, &digest('d')).await;
+    authorizer.saw_manifest(
+        &repository,
+        &HeaderMap::new(),
+        content_type,
+        body.as_bytes(),
+    );
+    let verdict = authorizer
+        .blob(
+            &origin(&registry.url("/v2/a/blobs/d"), ALICE),
+            &repository,
+            &digest('d'),
+        )
+        .await;
     assert!(matches!(&verdict, Verdict::PassThrough), "{verdict:?}");
     assert_eq!(registry.connections(), 0);
 }
@@ -343,9 +463,11 @@ async fn what_the_agent_will_not_ask_is_not_a_registry_that_is_down() {
 #[tokio::test]
 async fn registries_that_do_not_answer_head_are_asked_for_one_byte() {
     for status in [405, 501] {
-        let front = Front::start(WhenRegistryDown::Seen, move |seen| match seen.method.as_str() {
-            "HEAD" => Reply::Say(reply(status, &[("content-length", "0")], b"")),
-            _ => serve(seen, BLOB, &[]),
+        let front = Front::start(WhenRegistryDown::Seen, move |seen| {
+            match seen.method.as_str() {
+                "HEAD" => Reply::Say(reply(status, &[("content-length", "0")], b"")),
+                _ => serve(seen, BLOB, &[]),
+            }
         })
         .await;
         assert_eq!(granted(&front.ask(ALICE, "a", 'd').await), LENGTH);
@@ -358,13 +480,20 @@ async fn registries_that_do_not_answer_head_are_asked_for_one_byte() {
     })
     .await;
     let to = store.url("/signed");
-    let front = Front::start(WhenRegistryDown::Seen, move |seen| match seen.header("authorization") {
-        Some(_) => Reply::Say(reply(307, &[("location", &to)], b"")),
-        None => Reply::Say(reply(401, &[], b"")),
+    let front = Front::start(WhenRegistryDown::Seen, move |seen| {
+        match seen.header("authorization") {
+            Some(_) => Reply::Say(reply(307, &[("location", &to)], b"")),
+            None => Reply::Say(reply(401, &[], b"")),
+        }
     })
     .await;
     assert_eq!(granted(&front.ask(ALICE, "a", 'd').await), LENGTH);
-    assert!(store.seen().iter().all(|seen| seen.header("authorization").is_none()));
+    assert!(
+        store
+            .seen()
+            .iter()
+            .all(|seen| seen.header("authorization").is_none())
+    );
     assert_eq!(refused(front.ask(NOBODY, "a", 'd').await).status(), 401);
 }
 
@@ -376,14 +505,21 @@ async fn what_has_no_length_or_another_content_passes_through() {
         &[("content-length", "0")],
         &[("content-length", "ten")],
         &[("content-length", "10"), ("content-encoding", "gzip")],
-        &[("content-length", "10"), ("docker-content-digest", &another)],
+        &[
+            ("content-length", "10"),
+            ("docker-content-digest", &another),
+        ],
     ] {
         let bytes = reply(200, headers, b"");
-        let front = Front::start(WhenRegistryDown::Seen, move |_| Reply::Close(bytes.clone())).await;
+        let front =
+            Front::start(WhenRegistryDown::Seen, move |_| Reply::Close(bytes.clone())).await;
         let verdict = front.ask(ALICE, "a", 'd').await;
         // A length that is no number does not even get past the HTTP client.
         let broken = headers[0].1 == "ten" && matches!(verdict, Verdict::Unavailable(_));
-        assert!(broken || matches!(verdict, Verdict::PassThrough), "{headers:?} {verdict:?}");
+        assert!(
+            broken || matches!(verdict, Verdict::PassThrough),
+            "{headers:?} {verdict:?}"
+        );
     }
 }
 
@@ -391,10 +527,20 @@ async fn what_has_no_length_or_another_content_passes_through() {
 #[tokio::test]
 async fn a_verdict_prints_no_secret() {
     let front = Front::start(WhenRegistryDown::Seen, |_| {
-        Reply::Say(reply(401, &[("set-cookie", "s3cret"), ("www-authenticate", "Bearer s3cret")], b""))
+        Reply::Say(reply(
+            401,
+            &[
+                ("set-cookie", "s3cret"),
+                ("www-authenticate", "Bearer s3cret"),
+            ],
+            b"",
+        ))
     })
     .await;
     let verdict = front.ask(&[("authorization", "s3cret")], "a", 'd').await;
     assert!(!format!("{verdict:?}").contains("s3cret"));
-    assert_eq!(refused(verdict).headers()["www-authenticate"], "Bearer s3cret");
+    assert_eq!(
+        refused(verdict).headers()["www-authenticate"],
+        "Bearer s3cret"
+    );
 }

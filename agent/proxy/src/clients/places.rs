@@ -52,7 +52,13 @@ struct Place {
 
 impl<C> Places<C> {
     pub(crate) fn new(rules: Rules) -> Self {
-        Self { rules, taken: HashMap::new(), shares: HashMap::new(), waiting: VecDeque::new(), told: false }
+        Self {
+            rules,
+            taken: HashMap::new(),
+            shares: HashMap::new(),
+            waiting: VecDeque::new(),
+            told: false,
+        }
     }
 
     /// Whether one more may wait.
@@ -62,7 +68,11 @@ impl<C> Places<C> {
 
     /// Has a client wait for its turn, unless its address has too many that do.
     pub(crate) fn come(&mut self, client: SocketAddr, connection: C) {
-        let waiting = self.waiting.iter().filter(|(other, _)| other.ip() == client.ip()).count();
+        let waiting = self
+            .waiting
+            .iter()
+            .filter(|(other, _)| other.ip() == client.ip())
+            .count();
         if waiting < self.rules.per_address || is_loopback(client.ip()) {
             self.waiting.push_back((client, connection));
         } else {
@@ -75,18 +85,31 @@ impl<C> Places<C> {
         if self.taken.len() >= self.rules.places || self.waiting.is_empty() {
             return None;
         }
-        let next = self.waiting.iter().position(|(client, _)| self.has_share(client.ip()))?;
+        let next = self
+            .waiting
+            .iter()
+            .position(|(client, _)| self.has_share(client.ip()))?;
         self.waiting.remove(next)
     }
 
     pub(crate) fn take(&mut self, client: IpAddr, pulse: Pulse, task: AbortHandle) {
         *self.shares.entry(client).or_default() += 1;
-        self.taken.insert(task.id(), Place { client, pulse, task, goes: false });
+        self.taken.insert(
+            task.id(),
+            Place {
+                client,
+                pulse,
+                task,
+                goes: false,
+            },
+        );
     }
 
     /// Notes that a client's task has ended.
     pub(crate) fn leave(&mut self, task: Id) {
-        let Some(place) = self.taken.remove(&task) else { return };
+        let Some(place) = self.taken.remove(&task) else {
+            return;
+        };
         if let Entry::Occupied(mut share) = self.shares.entry(place.client) {
             *share.get_mut() -= 1;
             if *share.get() == 0 {
@@ -103,9 +126,16 @@ impl<C> Places<C> {
             return None;
         }
         // Whoever waits for the places of its own address has no use for another's.
-        let any = self.waiting.iter().any(|(client, _)| self.has_share(client.ip()));
-        let places = self.taken.values().filter(|place| any || !self.has_share(place.client));
-        let idle = places.filter_map(|place| Some(((self.rules.idle)(&place.pulse)?, place.task.id())));
+        let any = self
+            .waiting
+            .iter()
+            .any(|(client, _)| self.has_share(client.ip()));
+        let places = self
+            .taken
+            .values()
+            .filter(|place| any || !self.has_share(place.client));
+        let idle =
+            places.filter_map(|place| Some(((self.rules.idle)(&place.pulse)?, place.task.id())));
         let Some((since, task)) = idle.min_by_key(|(since, _)| *since) else {
             // Who becomes idle later is due later.
             return Some(now + self.rules.patience);
@@ -127,7 +157,11 @@ impl<C> Places<C> {
 
     /// Whether an address may have one more place, if there is one.
     fn has_share(&self, client: IpAddr) -> bool {
-        is_loopback(client) || self.shares.get(&client).is_none_or(|share| *share < self.rules.per_address)
+        is_loopback(client)
+            || self
+                .shares
+                .get(&client)
+                .is_none_or(|share| *share < self.rules.per_address)
     }
 }
 
@@ -160,13 +194,18 @@ mod tests {
 
     impl Port {
         fn new(rules: Rules) -> Self {
-            Self { places: Places::new(rules), tasks: JoinSet::new(), served: Vec::new() }
+            Self {
+                places: Places::new(rules),
+                tasks: JoinSet::new(),
+                served: Vec::new(),
+            }
         }
 
         /// Has clients come, by their numbers, and lets in whoever may come in.
         fn come(&mut self, address: &str, clients: std::ops::Range<u32>) {
             for client in clients {
-                self.places.come(SocketAddr::new(address.parse().unwrap(), 9), client);
+                self.places
+                    .come(SocketAddr::new(address.parse().unwrap(), 9), client);
                 self.let_in();
             }
         }
@@ -185,9 +224,19 @@ mod tests {
             while let Some(later) = self.places.make_room(Instant::now()) {
                 sleep_until(later).await;
             }
-            let id = self.tasks.join_next_with_id().await.unwrap().unwrap_err().id();
+            let id = self
+                .tasks
+                .join_next_with_id()
+                .await
+                .unwrap()
+                .unwrap_err()
+                .id();
             self.places.leave(id);
-            let at = self.served.iter().position(|(_, served, _)| *served == id).unwrap();
+            let at = self
+                .served
+                .iter()
+                .position(|(_, served, _)| *served == id)
+                .unwrap();
             let gone = self.served.remove(at).0;
             self.let_in();
             gone
@@ -219,7 +268,11 @@ mod tests {
         advance(Duration::from_secs(3600)).await;
         port.served[0].2.refuse();
         assert_eq!(port.next_goes().await, 0);
-        assert_eq!(start.elapsed().as_secs(), 3620 + 3600 + 90, "after its time");
+        assert_eq!(
+            start.elapsed().as_secs(),
+            3620 + 3600 + 90,
+            "after its time"
+        );
     }
 
     // S30
@@ -227,7 +280,11 @@ mod tests {
     async fn one_address_keeps_no_other_out() {
         let mut port = Port::new(RULES);
         port.come("10.0.0.1", 0..20);
-        assert_eq!(port.served(), [0, 1, 2, 3, 4, 5], "six are served, six wait, the others are closed");
+        assert_eq!(
+            port.served(),
+            [0, 1, 2, 3, 4, 5],
+            "six are served, six wait, the others are closed"
+        );
         port.come("10.0.0.2", 20..21);
         port.come("::ffff:127.0.0.1", 21..22);
         assert_eq!(port.served()[6..], [20, 21]);
@@ -243,7 +300,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_patience_who_comes_is_served_at_once() {
-        let mut port = Port::new(Rules { idle: Pulse::silent, patience: Duration::ZERO, ..RULES });
+        let mut port = Port::new(Rules {
+            idle: Pulse::silent,
+            patience: Duration::ZERO,
+            ..RULES
+        });
         port.come("127.0.0.1", 0..8);
         advance(Duration::from_secs(1)).await;
         port.served[0].2.takes();

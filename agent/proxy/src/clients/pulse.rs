@@ -25,7 +25,11 @@ struct Beat {
 
 impl Pulse {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(Mutex::new(Beat { moved: Instant::now(), refuses: None, leaves_all: None })))
+        Self(Arc::new(Mutex::new(Beat {
+            moved: Instant::now(),
+            refuses: None,
+            leaves_all: None,
+        })))
     }
 
     /// Since when nothing has moved either way.
@@ -35,14 +39,22 @@ impl Pulse {
 
     /// Since when the client takes nothing of what there is for it; `None` if it takes all that comes.
     pub(crate) fn refuses(&self) -> Option<Instant> {
-        let Beat { refuses, leaves_all, .. } = *lock(&self.0);
+        let Beat {
+            refuses,
+            leaves_all,
+            ..
+        } = *lock(&self.0);
         refuses.into_iter().chain(leaves_all).min()
     }
 
     /// Notes whether the client has answers and reads none of them, for protocols in which a connection does not show it.
     pub(crate) fn leaves_all(&self, leaves: bool) {
         let since = &mut lock(&self.0).leaves_all;
-        *since = if leaves { since.or_else(|| Some(Instant::now())) } else { None };
+        *since = if leaves {
+            since.or_else(|| Some(Instant::now()))
+        } else {
+            None
+        };
     }
 
     fn moves(&self) {
@@ -71,7 +83,12 @@ pub struct Watched<I> {
 
 impl<I> Watched<I> {
     pub(crate) fn new(io: I, give_up: Duration) -> Self {
-        Self { io, pulse: Pulse::new(), give_up, alarm: None }
+        Self {
+            io,
+            pulse: Pulse::new(),
+            give_up,
+            alarm: None,
+        }
     }
 
     pub(crate) fn pulse(&self) -> Pulse {
@@ -83,7 +100,11 @@ impl<I> Watched<I> {
         &self.io
     }
 
-    fn wrote(&mut self, written: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn wrote(
+        &mut self,
+        written: Poll<io::Result<usize>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
         if written.is_ready() {
             self.pulse.takes();
             return written;
@@ -93,7 +114,10 @@ impl<I> Watched<I> {
         loop {
             ready!(alarm.as_mut().poll(cx));
             if end <= Instant::now() {
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client reads nothing any more")));
+                return Poll::Ready(Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the client reads nothing any more",
+                )));
             }
             alarm.as_mut().reset(end);
         }
@@ -101,7 +125,11 @@ impl<I> Watched<I> {
 }
 
 impl<I: AsyncRead + Unpin> AsyncRead for Watched<I> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(Pin::new(&mut this.io).poll_read(cx, buffer))?;
         this.pulse.moves();
@@ -110,7 +138,11 @@ impl<I: AsyncRead + Unpin> AsyncRead for Watched<I> {
 }
 
 impl<I: AsyncWrite + Unpin> AsyncWrite for Watched<I> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = Pin::new(&mut this.io).poll_write(cx, bytes);
         this.wrote(written, cx)
@@ -166,7 +198,10 @@ mod tests {
         let (written, ()) = tokio::join!(watched.write_all(&[0; 11]), reads);
         assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert_eq!(start.elapsed().as_secs(), 6 * 60);
-        assert_eq!(pulse.refuses().unwrap().duration_since(start).as_secs(), 5 * 60);
+        assert_eq!(
+            pulse.refuses().unwrap().duration_since(start).as_secs(),
+            5 * 60
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -175,6 +210,9 @@ mod tests {
         let mut watched = Watched::new(near, GIVE_UP);
         let start = Instant::now();
         assert!(timeout(10 * GIVE_UP, watched.read_u8()).await.is_err());
-        assert_eq!((watched.pulse().refuses(), watched.pulse().silent()), (None, Some(start)));
+        assert_eq!(
+            (watched.pulse().refuses(), watched.pulse().silent()),
+            (None, Some(start))
+        );
     }
 }

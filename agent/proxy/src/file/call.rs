@@ -24,7 +24,11 @@ impl Call {
     /// Counts it.
     pub(crate) fn begin(metrics: &Arc<Metrics>) -> Self {
         metrics.files.asked.inc();
-        Self { metrics: Arc::clone(metrics), began: Instant::now(), failure: Some(FileFailure::Refused) }
+        Self {
+            metrics: Arc::clone(metrics),
+            began: Instant::now(),
+            failure: Some(FileFailure::Refused),
+        }
     }
 
     /// Goes on with the answer's body.
@@ -44,7 +48,10 @@ impl Call {
 
     fn sent(&mut self) {
         if self.failure.take().is_some() {
-            self.metrics.files.seconds.observe(self.began.elapsed().as_secs_f64());
+            self.metrics
+                .files
+                .seconds
+                .observe(self.began.elapsed().as_secs_f64());
         }
     }
 }
@@ -66,12 +73,19 @@ impl Body for Watched {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = self.get_mut();
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         match &frame {
             Some(Ok(frame)) => {
-                this.call.metrics.files.bytes.inc_by(frame.data_ref().map_or(0, |bytes| bytes.len() as u64));
+                this.call
+                    .metrics
+                    .files
+                    .bytes
+                    .inc_by(frame.data_ref().map_or(0, |bytes| bytes.len() as u64));
             }
             Some(Err(_)) => this.call.failure = Some(FileFailure::Cut),
             None => {}

@@ -5,7 +5,9 @@
 
 use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, Credential, FileVersion};
-use http::header::{ACCEPT_ENCODING, CACHE_CONTROL, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED, VARY};
+use http::header::{
+    ACCEPT_ENCODING, CACHE_CONTROL, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED, VARY,
+};
 
 use super::Said;
 use super::signed::is_signature;
@@ -16,7 +18,12 @@ const CONTEXT: &str = "darter: one version of a file";
 
 /// The task of a file that its source has described with `answer`, with a length or without; none if it is not to be shared, or may
 /// change unnoticed. Of a file without a length no digest counts, since its bytes are cut into segments.
-pub(super) fn of(origin: &BlobOrigin, said: &Said, answer: &HeaderMap, length: Option<u64>) -> Option<TaskId> {
+pub(super) fn of(
+    origin: &BlobOrigin,
+    said: &Said,
+    answer: &HeaderMap,
+    length: Option<u64>,
+) -> Option<TaskId> {
     let directives = Directives::of(answer);
     if directives.any(&["no-store", "private"]) {
         return None;
@@ -26,7 +33,10 @@ pub(super) fn of(origin: &BlobOrigin, said: &Said, answer: &HeaderMap, length: O
     // The digest finds out what a weak validator does not.
     let version = match (version, digest) {
         (None, None) => return None,
-        (None, Some(_)) => answer.get(ETAG).or(answer.get(LAST_MODIFIED)).map_or(b"".as_slice(), HeaderValue::as_bytes),
+        (None, Some(_)) => answer
+            .get(ETAG)
+            .or(answer.get(LAST_MODIFIED))
+            .map_or(b"".as_slice(), HeaderValue::as_bytes),
         (Some(version), _) => version.as_bytes(),
     };
     let mut name = Name(blake3::Hasher::new_derive_key(CONTEXT));
@@ -42,7 +52,11 @@ pub(super) fn of(origin: &BlobOrigin, said: &Said, answer: &HeaderMap, length: O
         // `*` is no name: the answer depends on something that nobody sees.
         let header: HeaderName = header.parse().ok().filter(|_| header != "*")?;
         name.part(header.as_str().as_bytes());
-        origin.headers.get_all(header).iter().for_each(|value| name.part(value.as_bytes()));
+        origin
+            .headers
+            .get_all(header)
+            .iter()
+            .for_each(|value| name.part(value.as_bytes()));
         name.part(b"");
     }
     let credential = Credential::named(&origin.headers);
@@ -70,7 +84,9 @@ struct Name(blake3::Hasher);
 impl Name {
     /// Lengths in front, so that no two lists of parts run together to the same bytes.
     fn part(&mut self, part: &[u8]) {
-        self.0.update(&(part.len() as u64).to_le_bytes()).update(part);
+        self.0
+            .update(&(part.len() as u64).to_le_bytes())
+            .update(part);
     }
 }
 
@@ -79,21 +95,39 @@ struct Directives(Vec<String>);
 
 impl Directives {
     fn of(answer: &HeaderMap) -> Self {
-        let name = |directive: String| directive.split('=').next().unwrap_or_default().trim().to_owned();
+        let name = |directive: String| {
+            directive
+                .split('=')
+                .next()
+                .unwrap_or_default()
+                .trim()
+                .to_owned()
+        };
         Self(list(answer, &CACHE_CONTROL).map(name).collect())
     }
 
     fn any(&self, names: &[&str]) -> bool {
-        self.0.iter().any(|directive| names.contains(&directive.as_str()))
+        self.0
+            .iter()
+            .any(|directive| names.contains(&directive.as_str()))
     }
 }
 
 /// The members of a list header, in small letters.
 pub(super) fn list(headers: &HeaderMap, name: &HeaderName) -> impl Iterator<Item = String> {
-    let values = headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()).to_lowercase());
+    let values = headers
+        .get_all(name)
+        .iter()
+        .map(|value| String::from_utf8_lossy(value.as_bytes()).to_lowercase());
     let all: Vec<String> = values.collect();
-    let members = all.iter().flat_map(|value| value.split(',')).map(|member| member.trim().to_owned());
-    members.filter(|member| !member.is_empty()).collect::<Vec<_>>().into_iter()
+    let members = all
+        .iter()
+        .flat_map(|value| value.split(','))
+        .map(|member| member.trim().to_owned());
+    members
+        .filter(|member| !member.is_empty())
+        .collect::<Vec<_>>()
+        .into_iter()
 }
 
 /// The name in `name=value`.
@@ -103,14 +137,28 @@ fn parameter(pair: &str) -> &str {
 
 /// A URL without the parameters that do not tell files apart.
 fn filtered(url: &str, filter: &[String]) -> String {
-    let Some((path, query)) = url.split_once('?') else { return url.to_owned() };
+    let Some((path, query)) = url.split_once('?') else {
+        return url.to_owned();
+    };
     let names = query.split('&').map(parameter);
     let is_told = |pair: &&str| !filter.iter().any(|name| name == parameter(pair));
     let told: Vec<&str> = query.split('&').filter(is_told).collect();
-    let left: Vec<&str> = told.iter().copied().filter(|pair| !is_signature(names.clone(), parameter(pair))).collect();
+    let left: Vec<&str> = told
+        .iter()
+        .copied()
+        .filter(|pair| !is_signature(names.clone(), parameter(pair)))
+        .collect();
     // A client can make any URL look signed, so it is another name than that of the plain one. No URL has a blank.
-    let signed = if left.len() < told.len() { "signed " } else { "" };
-    if left.is_empty() { format!("{signed}{path}") } else { format!("{signed}{path}?{}", left.join("&")) }
+    let signed = if left.len() < told.len() {
+        "signed "
+    } else {
+        ""
+    };
+    if left.is_empty() {
+        format!("{signed}{path}")
+    } else {
+        format!("{signed}{path}?{}", left.join("&"))
+    }
 }
 
 #[cfg(test)]
@@ -125,7 +173,10 @@ mod tests {
     const URL: &str = "https://models.example/weights?v=2&Expires=1&Signature=a";
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
-        pairs.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()))
+            .collect()
     }
 
     fn named(
@@ -135,7 +186,11 @@ mod tests {
     ) -> Option<TaskId> {
         let mut answer = headers(answer);
         answer.entry("etag").or_insert("\"1\"".parse().unwrap());
-        let said = Said { filter: signed(), is_by_rule: true, ..Said::default() };
+        let said = Said {
+            filter: signed(),
+            is_by_rule: true,
+            ..Said::default()
+        };
         said_of(&said, url, client, &answer)
     }
 
@@ -143,18 +198,33 @@ mod tests {
         vec!["Expires".into(), "Signature".into()]
     }
 
-    fn said_of(said: &Said, url: &str, client: &[(&'static str, &'static str)], answer: &HeaderMap) -> Option<TaskId> {
+    fn said_of(
+        said: &Said,
+        url: &str,
+        client: &[(&'static str, &'static str)],
+        answer: &HeaderMap,
+    ) -> Option<TaskId> {
         let version = FileVersion::of(answer);
-        let origin = BlobOrigin { url: url.parse().unwrap(), headers: headers(client), version, part: None };
+        let origin = BlobOrigin {
+            url: url.parse().unwrap(),
+            headers: headers(client),
+            version,
+            part: None,
+        };
         of(&origin, said, answer, Some(1 << 20))
     }
 
     #[test]
     fn a_digest_is_of_its_source_and_opens_nothing_elsewhere() {
         let digest = Digest::Sha256([7; 32]);
-        let said = |digest| Said { digest: Some(digest), ..Said::default() };
+        let said = |digest| Said {
+            digest: Some(digest),
+            ..Said::default()
+        };
         let strong = headers(&[("etag", "\"1\"")]);
-        let name = |url: &str, client: &[_], answer: &HeaderMap| said_of(&said(digest), url, client, answer);
+        let name = |url: &str, client: &[_], answer: &HeaderMap| {
+            said_of(&said(digest), url, client, answer)
+        };
         let usual = name(URL, &[], &strong).unwrap();
         assert_eq!(usual.content(), Some(digest));
         assert_ne!(usual, TaskId::blob(digest));
@@ -167,7 +237,11 @@ mod tests {
             name(URL, &[], &HeaderMap::new()),
             said_of(&said(Digest::Sha256([8; 32])), URL, &[], &strong),
         ];
-        let all: BTreeSet<TaskId> = others.into_iter().map(Option::unwrap).chain([usual]).collect();
+        let all: BTreeSet<TaskId> = others
+            .into_iter()
+            .map(Option::unwrap)
+            .chain([usual])
+            .collect();
         assert_eq!(all.len(), 8);
         for kept in ["private", "no-store"] {
             let answer = headers(&[("etag", "\"1\""), ("cache-control", kept)]);
@@ -181,7 +255,10 @@ mod tests {
         let name = |url: &str| said_of(&Said::default(), url, &[], &answer).unwrap();
         let signed = name("https://files.example/get?sv=1&sr=public&sig=1");
         assert_ne!(signed, name("https://files.example/get"));
-        assert_eq!(signed, name("https://files.example/get?sig=2&sv=1&sr=public"));
+        assert_eq!(
+            signed,
+            name("https://files.example/get?sig=2&sv=1&sr=public")
+        );
     }
 
     #[test]
@@ -189,11 +266,29 @@ mod tests {
         let answer = headers(&[("etag", "\"1\"")]);
         let said = |filter: &[&str], is_by_rule| {
             let filter = filter.iter().map(|name| (*name).to_owned()).collect();
-            let said = Said { filter, is_by_rule, ..Said::default() };
-            said_of(&said, "https://files.example/get?file=private&File=public", &[], &answer)
+            let said = Said {
+                filter,
+                is_by_rule,
+                ..Said::default()
+            };
+            said_of(
+                &said,
+                "https://files.example/get?file=private&File=public",
+                &[],
+                &answer,
+            )
         };
-        let plain = said_of(&Said::default(), "https://files.example/get?file=private", &[], &answer);
-        assert_ne!(said(&["File"], false), plain, "a server may have read the other one");
+        let plain = said_of(
+            &Said::default(),
+            "https://files.example/get?file=private",
+            &[],
+            &answer,
+        );
+        assert_ne!(
+            said(&["File"], false),
+            plain,
+            "a server may have read the other one"
+        );
         assert_eq!(said(&["File"], true), plain, "the operator knows");
         assert_eq!(said(&["File", "a"], false), said(&["a", "File"], false));
     }
@@ -202,10 +297,33 @@ mod tests {
     fn what_may_differ_has_another_name() {
         let usual = named(URL, &[], &[]).unwrap();
         for same in [
-            named("https://models.example/weights?Signature=b&v=2&Expires=2", &[], &[]),
-            named(URL, &[("user-agent", "pip"), ("accept-encoding", "gzip"), ("range", "bytes=1-")], &[]),
-            named(URL, &[], &[("vary", "Accept-Encoding"), ("cache-control", "max-age=0, no-cache")]),
-            named(URL, &[("authorization", "Bearer a")], &[("cache-control", "Public, max-age=60")]),
+            named(
+                "https://models.example/weights?Signature=b&v=2&Expires=2",
+                &[],
+                &[],
+            ),
+            named(
+                URL,
+                &[
+                    ("user-agent", "pip"),
+                    ("accept-encoding", "gzip"),
+                    ("range", "bytes=1-"),
+                ],
+                &[],
+            ),
+            named(
+                URL,
+                &[],
+                &[
+                    ("vary", "Accept-Encoding"),
+                    ("cache-control", "max-age=0, no-cache"),
+                ],
+            ),
+            named(
+                URL,
+                &[("authorization", "Bearer a")],
+                &[("cache-control", "Public, max-age=60")],
+            ),
         ] {
             assert_eq!(same, Some(usual));
         }
@@ -218,9 +336,17 @@ mod tests {
             named(URL, &[("authorization", "Bearer b")], &[]),
             named(URL, &[("cookie", "a=b")], &[]),
             named(URL, &[], &[("vary", "Accept, X-Flavour")]),
-            named(URL, &[("accept", "text/html")], &[("vary", "Accept, X-Flavour")]),
+            named(
+                URL,
+                &[("accept", "text/html")],
+                &[("vary", "Accept, X-Flavour")],
+            ),
         ];
-        let mut names: Vec<TaskId> = others.into_iter().map(Option::unwrap).chain([usual]).collect();
+        let mut names: Vec<TaskId> = others
+            .into_iter()
+            .map(Option::unwrap)
+            .chain([usual])
+            .collect();
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), 10);

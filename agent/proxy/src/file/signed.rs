@@ -15,11 +15,25 @@ struct Scheme {
 /// The schemes of S3 (versions 4 and 2), Google Cloud Storage (the same), CloudFront, and Azure's shared access signatures, in small
 /// letters.
 const SCHEMES: [Scheme; 5] = [
-    Scheme { marks: &["x-amz-signature", "x-amz-date"], names: &[], prefix: Some("x-amz-") },
-    Scheme { marks: &["x-goog-signature", "x-goog-date"], names: &[], prefix: Some("x-goog-") },
+    Scheme {
+        marks: &["x-amz-signature", "x-amz-date"],
+        names: &[],
+        prefix: Some("x-amz-"),
+    },
+    Scheme {
+        marks: &["x-goog-signature", "x-goog-date"],
+        names: &[],
+        prefix: Some("x-goog-"),
+    },
     Scheme {
         marks: &["signature", "expires"],
-        names: &["signature", "expires", "awsaccesskeyid", "googleaccessid", "key-pair-id"],
+        names: &[
+            "signature",
+            "expires",
+            "awsaccesskeyid",
+            "googleaccessid",
+            "key-pair-id",
+        ],
         prefix: None,
     },
     Scheme {
@@ -30,8 +44,8 @@ const SCHEMES: [Scheme; 5] = [
     Scheme {
         marks: &["sig", "sv", "sr"],
         names: &[
-            "sig", "sv", "sr", "sp", "st", "se", "sip", "spr", "si", "sdd", "skoid", "sktid", "skt", "ske", "sks",
-            "skv", "saoid", "suoid", "scid",
+            "sig", "sv", "sr", "sp", "st", "se", "sip", "spr", "si", "sdd", "skoid", "sktid",
+            "skt", "ske", "sks", "skv", "saoid", "suoid", "scid",
         ],
         prefix: None,
     },
@@ -41,9 +55,13 @@ const SCHEMES: [Scheme; 5] = [
 pub(super) fn is_signature<'a>(all: impl Iterator<Item = &'a str> + Clone, name: &str) -> bool {
     let has = |mark: &&str| all.clone().any(|name| name.eq_ignore_ascii_case(mark));
     let name = name.to_ascii_lowercase();
-    SCHEMES.iter().filter(|scheme| scheme.marks.iter().all(has)).any(|scheme| {
-        scheme.names.contains(&name.as_str()) || scheme.prefix.is_some_and(|prefix| name.starts_with(prefix))
-    })
+    SCHEMES
+        .iter()
+        .filter(|scheme| scheme.marks.iter().all(has))
+        .any(|scheme| {
+            scheme.names.contains(&name.as_str())
+                || scheme.prefix.is_some_and(|prefix| name.starts_with(prefix))
+        })
 }
 
 #[cfg(test)]
@@ -53,9 +71,18 @@ mod tests {
     #[test]
     fn only_what_signs_a_url_is_left_out() {
         for (query, left) in [
-            ("X-Amz-Algorithm=a&X-Amz-Credential=b&X-Amz-Date=c&X-Amz-Signature=d&versionId=1", "versionId"),
-            ("AWSAccessKeyId=a&Signature=b&Expires=1&response-content-type=x", "response-content-type"),
-            ("X-Goog-Date=a&X-Goog-Signature=b&generation=7", "generation"),
+            (
+                "X-Amz-Algorithm=a&X-Amz-Credential=b&X-Amz-Date=c&X-Amz-Signature=d&versionId=1",
+                "versionId",
+            ),
+            (
+                "AWSAccessKeyId=a&Signature=b&Expires=1&response-content-type=x",
+                "response-content-type",
+            ),
+            (
+                "X-Goog-Date=a&X-Goog-Signature=b&generation=7",
+                "generation",
+            ),
             ("Policy=a&Signature=b&Key-Pair-Id=c&size=large", "size"),
             ("sv=2022&sr=b&sp=r&se=x&sig=y&snapshot=z", "snapshot"),
             // These may mean anything.
@@ -63,8 +90,13 @@ mod tests {
             ("sig=1&sv=2", "sig sv"),
             ("X-Amz-Date=1", "X-Amz-Date"),
         ] {
-            let names = query.split('&').map(|pair| pair.split('=').next().unwrap_or_default());
-            let kept: Vec<&str> = names.clone().filter(|name| !is_signature(names.clone(), name)).collect();
+            let names = query
+                .split('&')
+                .map(|pair| pair.split('=').next().unwrap_or_default());
+            let kept: Vec<&str> = names
+                .clone()
+                .filter(|name| !is_signature(names.clone(), name))
+                .collect();
             assert_eq!(kept.join(" "), left, "{query}");
         }
     }

@@ -31,7 +31,10 @@ impl FramedTwice {
 pub(crate) fn watch<I: AsyncRead>(io: I) -> (InspectReader<I, impl FnMut(&[u8])>, FramedTwice) {
     let mut watcher = Watcher::new();
     let twice = watcher.twice.clone();
-    (InspectReader::new(io, move |bytes: &[u8]| watcher.see(bytes)), twice)
+    (
+        InspectReader::new(io, move |bytes: &[u8]| watcher.see(bytes)),
+        twice,
+    )
 }
 
 struct Watcher {
@@ -52,7 +55,10 @@ enum Next {
 
 impl Watcher {
     fn new() -> Self {
-        Self { next: Next::Head(Vec::new()), twice: FramedTwice::default() }
+        Self {
+            next: Next::Head(Vec::new()),
+            twice: FramedTwice::default(),
+        }
     }
 
     fn see(&mut self, mut bytes: &[u8]) {
@@ -60,7 +66,9 @@ impl Watcher {
             match &mut self.next {
                 Next::Unwatched => return,
                 Next::Body(left) => {
-                    let here = usize::try_from(*left).unwrap_or(usize::MAX).min(bytes.len());
+                    let here = usize::try_from(*left)
+                        .unwrap_or(usize::MAX)
+                        .min(bytes.len());
                     *left -= here as u64;
                     bytes = &bytes[here..];
                     if *left == 0 {
@@ -72,13 +80,19 @@ impl Watcher {
                     let fits = bytes.len().min(HEADER_BYTES_MAX - before);
                     head.extend_from_slice(&bytes[..fits]);
                     // A head ends with a line.
-                    let read = if bytes[..fits].contains(&b'\n') { read(head) } else { Read::Partial };
+                    let read = if bytes[..fits].contains(&b'\n') {
+                        read(head)
+                    } else {
+                        Read::Partial
+                    };
                     match read {
                         Read::Partial if head.len() < HEADER_BYTES_MAX => return,
                         // One that is longer is refused by the library.
                         Read::Partial => self.next = Next::Unwatched,
                         Read::Whole { length, next } => {
-                            bytes = bytes.get(length.saturating_sub(before)..).unwrap_or_default();
+                            bytes = bytes
+                                .get(length.saturating_sub(before)..)
+                                .unwrap_or_default();
                             self.next = next;
                         }
                         Read::Twice => {
@@ -111,10 +125,21 @@ fn read(bytes: &[u8]) -> Read {
     let length = match request.parse(bytes) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) => return Read::Partial,
-        Err(_) => return Read::Whole { length: bytes.len(), next: Next::Unwatched },
+        Err(_) => {
+            return Read::Whole {
+                length: bytes.len(),
+                next: Next::Unwatched,
+            };
+        }
     };
-    let coded = request.headers.iter().any(|header| header.name.eq_ignore_ascii_case(TRANSFER_ENCODING.as_str()));
-    let mut lengths = request.headers.iter().filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
+    let coded = request
+        .headers
+        .iter()
+        .any(|header| header.name.eq_ignore_ascii_case(TRANSFER_ENCODING.as_str()));
+    let mut lengths = request
+        .headers
+        .iter()
+        .filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
     let next = match (coded, lengths.next()) {
         (true, Some(_)) => return Read::Twice,
         (true, None) => Next::Unwatched,
@@ -142,29 +167,43 @@ mod tests {
     /// What is found in a text that comes in parts of this size.
     fn seen(text: &str, step: usize) -> bool {
         let mut watcher = Watcher::new();
-        text.as_bytes().chunks(step).for_each(|part| watcher.see(part));
+        text.as_bytes()
+            .chunks(step)
+            .for_each(|part| watcher.see(part));
         watcher.twice.was_seen()
     }
 
     #[test]
     fn a_head_that_is_framed_twice_is_found_wherever_a_head_may_be() {
-        let body = format!("POST / HTTP/1.1\r\ncontent-length: {}\r\n\r\n{TWICE}", TWICE.len());
+        let body = format!(
+            "POST / HTTP/1.1\r\ncontent-length: {}\r\n\r\n{TWICE}",
+            TWICE.len()
+        );
         let chunked = format!("POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n{TWICE}");
-        let long = format!("GET / HTTP/1.1\r\nx: {}\r\n\r\n{TWICE}", "x".repeat(HEADER_BYTES_MAX));
+        let long = format!(
+            "GET / HTTP/1.1\r\nx: {}\r\n\r\n{TWICE}",
+            "x".repeat(HEADER_BYTES_MAX)
+        );
         let cases = [
             (TWICE.to_owned(), true),
             (TWICE.replace("\r\n", "\n"), true),
             (format!("\r\n\r\n{TWICE}"), true),
             (format!("{GET}{GET}{TWICE}"), true),
             (format!("{body}{TWICE}"), true),
-            (format!("POST / HTTP/1.1\r\ncontent-length: 0\r\n\r\n{TWICE}"), true),
+            (
+                format!("POST / HTTP/1.1\r\ncontent-length: 0\r\n\r\n{TWICE}"),
+                true,
+            ),
             (GET.to_owned(), false),
             (body, false),
             // The last of its connection.
             (chunked, false),
             // What the library refuses.
             (format!("no request\r\n\r\n{TWICE}"), false),
-            (format!("POST / HTTP/1.1\r\ncontent-length: +5\r\n\r\n{TWICE}"), false),
+            (
+                format!("POST / HTTP/1.1\r\ncontent-length: +5\r\n\r\n{TWICE}"),
+                false,
+            ),
             (long, false),
         ];
         for step in [1, 2, 3, 7, 64, 1 << 20] {

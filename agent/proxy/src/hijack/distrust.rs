@@ -27,7 +27,10 @@ impl Distrust {
     /// Says what to do, if that was not said for this host lately. Returns whether it was said.
     pub(super) fn note(&self, host: &Endpoint, now: Instant) -> bool {
         let mut said = lock(&self.0);
-        if said.get(host).is_some_and(|last| now.duration_since(*last) < LOG_EVERY) {
+        if said
+            .get(host)
+            .is_some_and(|last| now.duration_since(*last) < LOG_EVERY)
+        {
             return false;
         }
         said.put(host.clone(), now);
@@ -49,7 +52,8 @@ mod tests {
     #[test]
     fn it_is_said_once_a_minute_for_each_host() {
         let distrust = Distrust::new();
-        let [first, second] = ["a.example:443", "b.example:5000"].map(|host| Endpoint::parse(host, None).unwrap());
+        let [first, second] =
+            ["a.example:443", "b.example:5000"].map(|host| Endpoint::parse(host, None).unwrap());
         let start = Instant::now();
         assert!(distrust.note(&first, start));
         assert!(!distrust.note(&first, start + LOG_EVERY / 2));

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use darter_common::lock::lock;
 use lru::LruCache;
 use rcgen::{
-    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PublicKeyData,
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PublicKeyData,
 };
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -66,7 +66,8 @@ impl Authority {
     /// The CA, or `None` if the certificate is not one that may issue others.
     pub(super) fn new(pair: &Pair) -> Result<Option<Self>, LeafError> {
         let first = pair.chain.first().ok_or(LeafError::Certificate)?;
-        let (_, certificate) = X509Certificate::from_der(first).map_err(|_| LeafError::Certificate)?;
+        let (_, certificate) =
+            X509Certificate::from_der(first).map_err(|_| LeafError::Certificate)?;
         if !certificate.is_ca() {
             return Ok(None);
         }
@@ -76,35 +77,58 @@ impl Authority {
         }
         let issuer = Issuer::from_ca_cert_der(first, key).map_err(|_| LeafError::Certificate)?;
         let leaf_key = KeyPair::generate().map_err(LeafError::Mint)?;
-        Ok(Some(Self { issuer, chain: pair.chain.clone(), leaf_key, leaves: Mutex::new(LruCache::new(LEAVES_MAX)) }))
+        Ok(Some(Self {
+            issuer,
+            chain: pair.chain.clone(),
+            leaf_key,
+            leaves: Mutex::new(LruCache::new(LEAVES_MAX)),
+        }))
     }
 
     /// The leaf for a host, from the cache or newly minted. `host` is a name or an address, without brackets.
     pub(super) fn leaf(&self, host: &str, now: SystemTime) -> Result<Identity, LeafError> {
         // Nothing is awaited under the lock, and minting is short; two handshakes for one host share one leaf.
         let mut leaves = lock(&self.leaves);
-        if let Some(leaf) = leaves.get(host).filter(|leaf| now + REPLACED_BEFORE < leaf.expires) {
+        if let Some(leaf) = leaves
+            .get(host)
+            .filter(|leaf| now + REPLACED_BEFORE < leaf.expires)
+        {
             return Ok(leaf.identity.clone());
         }
         let expires = now + LIFETIME;
         let identity = self.mint(host, now, expires)?;
-        leaves.put(host.to_owned(), Leaf { identity: identity.clone(), expires });
+        leaves.put(
+            host.to_owned(),
+            Leaf {
+                identity: identity.clone(),
+                expires,
+            },
+        );
         Ok(identity)
     }
 
-    fn mint(&self, host: &str, now: SystemTime, expires: SystemTime) -> Result<Identity, LeafError> {
+    fn mint(
+        &self,
+        host: &str,
+        now: SystemTime,
+        expires: SystemTime,
+    ) -> Result<Identity, LeafError> {
         // An address becomes an IP name, everything else a DNS name.
         let mut params = CertificateParams::new([host.to_owned()]).map_err(LeafError::Mint)?;
         // Clients go by the alternative name alone. GnuTLS takes a common name for a host's as well, which the CA may not vouch for.
         params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::OrganizationName, "darter");
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, "darter");
         params.not_before = (now - BACKDATED).into();
         params.not_after = expires.into();
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
-        let leaf = params.signed_by(&self.leaf_key, &self.issuer).map_err(LeafError::Mint)?;
+        let leaf = params
+            .signed_by(&self.leaf_key, &self.issuer)
+            .map_err(LeafError::Mint)?;
         let mut chain = vec![leaf.der().clone()];
         chain.extend(self.chain.iter().cloned());
         let key = PrivatePkcs8KeyDer::from(self.leaf_key.serialize_der()).into();
@@ -121,23 +145,38 @@ mod tests {
     fn ca(key: &KeyPair) -> Pair {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Pair { chain: vec![params.self_signed(key).unwrap().into()], key: key.serialize_der().try_into().unwrap() }
+        Pair {
+            chain: vec![params.self_signed(key).unwrap().into()],
+            key: key.serialize_der().try_into().unwrap(),
+        }
     }
 
     #[test]
     fn a_leaf_is_used_again_until_it_is_about_to_expire() {
-        let authority = Authority::new(&ca(&KeyPair::generate().unwrap())).unwrap().unwrap();
+        let authority = Authority::new(&ca(&KeyPair::generate().unwrap()))
+            .unwrap()
+            .unwrap();
         let now = SystemTime::now();
         let first = authority.leaf("a.example", now).unwrap();
-        assert!(first.is(&authority.leaf("a.example", now + Duration::from_secs(22 * 3600)).unwrap()));
+        assert!(
+            first.is(&authority
+                .leaf("a.example", now + Duration::from_secs(22 * 3600))
+                .unwrap())
+        );
         assert!(!first.is(&authority.leaf("b.example", now).unwrap()));
-        assert!(!first.is(&authority.leaf("a.example", now + Duration::from_secs(23 * 3600)).unwrap()));
+        assert!(
+            !first.is(&authority
+                .leaf("a.example", now + Duration::from_secs(23 * 3600))
+                .unwrap())
+        );
     }
 
     /// The median, so that a machine with other work is no failure.
     #[test]
     fn a_leaf_is_minted_within_five_milliseconds() {
-        let authority = Authority::new(&ca(&KeyPair::generate().unwrap())).unwrap().unwrap();
+        let authority = Authority::new(&ca(&KeyPair::generate().unwrap()))
+            .unwrap()
+            .unwrap();
         let now = SystemTime::now();
         let mut times: Vec<Duration> = (0..99)
             .map(|host| {
@@ -147,13 +186,18 @@ mod tests {
             })
             .collect();
         times.sort_unstable();
-        println!("a leaf is minted in {:?}, at the most in {:?}", times[49], times[98]);
+        println!(
+            "a leaf is minted in {:?}, at the most in {:?}",
+            times[49], times[98]
+        );
         assert!(times[49] <= Duration::from_millis(5), "{:?}", times[49]);
     }
 
     #[test]
     fn the_cache_of_leaves_is_bounded() {
-        let authority = Authority::new(&ca(&KeyPair::generate().unwrap())).unwrap().unwrap();
+        let authority = Authority::new(&ca(&KeyPair::generate().unwrap()))
+            .unwrap()
+            .unwrap();
         let now = SystemTime::now();
         let first = authority.leaf("h.example", now).unwrap();
         for host in 0..LEAVES_MAX.get() {
@@ -166,15 +210,28 @@ mod tests {
     #[test]
     fn what_is_no_ca_is_told_apart_from_what_is_no_pair() {
         let key = KeyPair::generate().unwrap();
-        let plain = CertificateParams::new(["a.example".to_owned()]).unwrap().self_signed(&key).unwrap();
-        let plain = Pair { chain: vec![plain.into()], key: key.serialize_der().try_into().unwrap() };
+        let plain = CertificateParams::new(["a.example".to_owned()])
+            .unwrap()
+            .self_signed(&key)
+            .unwrap();
+        let plain = Pair {
+            chain: vec![plain.into()],
+            key: key.serialize_der().try_into().unwrap(),
+        };
         assert!(Authority::new(&plain).unwrap().is_none());
         let mut other = ca(&key);
-        other.key = KeyPair::generate().unwrap().serialize_der().try_into().unwrap();
+        other.key = KeyPair::generate()
+            .unwrap()
+            .serialize_der()
+            .try_into()
+            .unwrap();
         assert!(matches!(Authority::new(&other), Err(LeafError::OtherKey)));
         other.key = PrivatePkcs8KeyDer::from(b"nonsense".to_vec()).into();
         assert!(matches!(Authority::new(&other), Err(LeafError::Key(_))));
         other.chain = vec![b"nonsense".to_vec().into()];
-        assert!(matches!(Authority::new(&other), Err(LeafError::Certificate)));
+        assert!(matches!(
+            Authority::new(&other),
+            Err(LeafError::Certificate)
+        ));
     }
 }

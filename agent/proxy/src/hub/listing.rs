@@ -26,14 +26,19 @@ pub(super) fn is(path: &str) -> bool {
 
 impl Proxy {
     /// Passes a list on, without the hints.
-    pub(super) async fn hub_listing(&self, request: Request<ProxyBody>) -> Result<Response<AnswerBody>, Refusal> {
+    pub(super) async fn hub_listing(
+        &self,
+        request: Request<ProxyBody>,
+    ) -> Result<Response<AnswerBody>, Refusal> {
         let mut answer = match self.read(request, LISTING_BYTES_MAX).await? {
             Read::Whole(answer) => answer,
             Read::More(answer) => return Ok(answer),
         };
         if let Some(plain) = without_hints(answer.body()) {
             answer.headers_mut().remove(ETAG);
-            answer.headers_mut().insert(CONTENT_LENGTH, plain.len().into());
+            answer
+                .headers_mut()
+                .insert(CONTENT_LENGTH, plain.len().into());
             *answer.body_mut() = plain;
         }
         self.metrics.passed_bytes.inc_by(answer.body().len() as u64);
@@ -46,7 +51,10 @@ fn without_hints(list: &[u8]) -> Option<Bytes> {
     let mut list: Value = serde_json::from_slice(list).ok()?;
     let mut any = false;
     for entry in list.as_array_mut()? {
-        let is_small = entry.get("size").and_then(Value::as_u64).is_none_or(|size| size <= BYTES_MAX);
+        let is_small = entry
+            .get("size")
+            .and_then(Value::as_u64)
+            .is_none_or(|size| size <= BYTES_MAX);
         if let Some(entry) = entry.as_object_mut().filter(|_| is_small) {
             any |= entry.remove(HINT).is_some();
         }
@@ -68,7 +76,8 @@ mod tests {
             {"path": "b", "size": BYTES_MAX + 1, "xetHash": "3"},
             {"path": "c", "type": "directory"},
         ]);
-        let plain: Value = serde_json::from_slice(&without_hints(list.to_string().as_bytes()).unwrap()).unwrap();
+        let plain: Value =
+            serde_json::from_slice(&without_hints(list.to_string().as_bytes()).unwrap()).unwrap();
         assert_eq!(
             plain,
             json!([

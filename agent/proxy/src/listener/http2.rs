@@ -43,24 +43,38 @@ const MALFORMED_MAX: usize = 20;
 
 impl Proxy {
     /// Answers the requests of a connection until it ends, has none for too long, or `stop` lets the last ones finish.
-    pub(crate) async fn streams<I>(self: &Arc<Self>, io: I, arrival: Arrival, stop: &CancellationToken)
-    where
+    pub(crate) async fn streams<I>(
+        self: &Arc<Self>,
+        io: I,
+        arrival: Arrival,
+        stop: &CancellationToken,
+    ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let answers = Answers::new(arrival.pulse.clone());
         let arrival = Arc::new(arrival);
         let service = service_fn(|mut request: Request<Incoming>| {
-            let (proxy, arrival, answers) = (Arc::clone(self), Arc::clone(&arrival), answers.clone());
+            let (proxy, arrival, answers) =
+                (Arc::clone(self), Arc::clone(&arrival), answers.clone());
             async move {
                 let answer = answers.begin();
                 join_cookies(request.headers_mut());
-                Ok::<_, Infallible>(proxy.handle(request, &arrival).await.map(|body| answer.of(body)))
+                Ok::<_, Infallible>(
+                    proxy
+                        .handle(request, &arrival)
+                        .await
+                        .map(|body| answer.of(body)),
+                )
             }
         });
         // The requests, each a task that ends with the connection.
         let tasks = Arc::default();
         let open = Arc::new(watch::Sender::new(0));
-        let spawner = Spawner { tasks: Arc::downgrade(&tasks), open: open.clone(), turns: self.streams.clone() };
+        let spawner = Spawner {
+            tasks: Arc::downgrade(&tasks),
+            open: open.clone(),
+            turns: self.streams.clone(),
+        };
         let mut open = open.subscribe();
         let header_bytes_max = u32::try_from(HEADER_BYTES_MAX).unwrap_or(u32::MAX);
         let connection = http2::Builder::new(spawner)
@@ -102,7 +116,9 @@ async fn idle(open: &mut watch::Receiver<usize>) {
         let changed = if *open.borrow_and_update() > 0 {
             open.changed().await
         } else {
-            let Ok(changed) = timeout(patience, open.changed()).await else { return };
+            let Ok(changed) = timeout(patience, open.changed()).await else {
+                return;
+            };
             patience = IDLE_TIMEOUT;
             changed
         };
@@ -130,7 +146,9 @@ where
     F::Output: Send,
 {
     fn execute(&self, stream: F) {
-        let Some(tasks) = self.tasks.upgrade() else { return };
+        let Some(tasks) = self.tasks.upgrade() else {
+            return;
+        };
         let mut tasks = lock(&tasks);
         while tasks.try_join_next().is_some() {}
         let open = Open::new(self.open.clone());

@@ -29,19 +29,26 @@ struct Count {
 
 impl Answers {
     pub(super) fn new(pulse: Pulse) -> Self {
-        Self { count: Arc::default(), pulse }
+        Self {
+            count: Arc::default(),
+            pulse,
+        }
     }
 
     /// Counts an answer until it is dropped.
     pub(super) fn begin(&self) -> Answer {
         self.change(|count| count.open += 1);
-        Answer { of: self.clone(), unread: false }
+        Answer {
+            of: self.clone(),
+            unread: false,
+        }
     }
 
     fn change(&self, change: impl FnOnce(&mut Count)) {
         let mut count = lock(&self.count);
         change(&mut count);
-        self.pulse.leaves_all(count.open > 0 && count.unread == count.open);
+        self.pulse
+            .leaves_all(count.open > 0 && count.unread == count.open);
     }
 
     /// Ends when the client has read nothing for too long, which is sooner where others wait for `turns`.
@@ -70,7 +77,13 @@ impl Answer {
     fn is_unread(&mut self, unread: bool) {
         if unread != self.unread {
             self.unread = unread;
-            self.of.change(|count| if unread { count.unread += 1 } else { count.unread -= 1 });
+            self.of.change(|count| {
+                if unread {
+                    count.unread += 1
+                } else {
+                    count.unread -= 1
+                }
+            });
         }
     }
 
@@ -97,7 +110,10 @@ impl<B: Body + Unpin> Body for Followed<B> {
     type Data = B::Data;
     type Error = B::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let this = self.get_mut();
         this.answer.is_unread(false);
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
@@ -156,11 +172,21 @@ mod tests {
             unread.frame().await.unwrap().unwrap();
             let start = Instant::now();
             answers.given_up(&Semaphore::new(turns)).await;
-            assert!(start.elapsed().as_secs().abs_diff(seconds) <= 90, "{:?}", start.elapsed());
+            assert!(
+                start.elapsed().as_secs().abs_diff(seconds) <= 90,
+                "{:?}",
+                start.elapsed()
+            );
         }
         let answers = Answers::new(Pulse::new());
         let reads = answers.given_up(&Semaphore::new(0)).now_or_never();
         advance(Duration::from_secs(3600)).await;
-        assert!(reads.is_none() && answers.given_up(&Semaphore::new(0)).now_or_never().is_none());
+        assert!(
+            reads.is_none()
+                && answers
+                    .given_up(&Semaphore::new(0))
+                    .now_or_never()
+                    .is_none()
+        );
     }
 }

@@ -14,27 +14,56 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::support::{
-    BLOB, HELLO, PATIENCE, Registry, Setup, Swarm, answer, blob_bytes, blob_path, hello, mirrored, request,
+    BLOB, HELLO, PATIENCE, Registry, Setup, Swarm, answer, blob_bytes, blob_path, hello, mirrored,
+    request,
 };
 
 /// Where the blob is that the registry has.
 fn hello_path() -> String {
-    format!("/v2/library/busybox/blobs/{}", Digest::Sha256(Sha256::digest(HELLO).into()))
+    format!(
+        "/v2/library/busybox/blobs/{}",
+        Digest::Sha256(Sha256::digest(HELLO).into())
+    )
 }
 
 #[tokio::test]
 async fn a_blob_is_answered_as_the_registry_would() {
     let registry = Registry::start(None, hello).await;
-    let proxy = Setup { granted: false, ..Setup::of(&registry) }.start().await;
+    let proxy = Setup {
+        granted: false,
+        ..Setup::of(&registry)
+    }
+    .start()
+    .await;
     // The right to it is known by these names.
     proxy.grant("http://registry.example:80", "library/busybox", &[]);
     let digest = BLOB.to_string();
     for (range, status, content_range, bytes) in [
         (None, 200, None, 0..1500),
-        (Some("bytes=500-1499"), 206, Some("bytes 500-1499/1500"), 500..1500),
-        (Some("bytes=500-"), 206, Some("bytes 500-1499/1500"), 500..1500),
-        (Some("bytes=-500"), 206, Some("bytes 1000-1499/1500"), 1000..1500),
-        (Some("bytes=1000-5000"), 206, Some("bytes 1000-1499/1500"), 1000..1500),
+        (
+            Some("bytes=500-1499"),
+            206,
+            Some("bytes 500-1499/1500"),
+            500..1500,
+        ),
+        (
+            Some("bytes=500-"),
+            206,
+            Some("bytes 500-1499/1500"),
+            500..1500,
+        ),
+        (
+            Some("bytes=-500"),
+            206,
+            Some("bytes 1000-1499/1500"),
+            1000..1500,
+        ),
+        (
+            Some("bytes=1000-5000"),
+            206,
+            Some("bytes 1000-1499/1500"),
+            1000..1500,
+        ),
         (Some("bytes=0-0"), 206, Some("bytes 0-0/1500"), 0..1),
         (Some("bytes=500-0"), 416, None, 0..0),
         (Some("bytes=2000-5000"), 416, Some("bytes */1500"), 0..0),
@@ -43,18 +72,35 @@ async fn a_blob_is_answered_as_the_registry_would() {
         let headers: Vec<_> = range.iter().map(|range| ("range", *range)).collect();
         let (head, body) = proxy.get(&blob_path(), &headers).await;
         assert_eq!(head.status, status, "{range:?}");
-        let text = |name: &str| head.headers.get(name).map(|value| value.to_str().unwrap().to_owned());
+        let text = |name: &str| {
+            head.headers
+                .get(name)
+                .map(|value| value.to_str().unwrap().to_owned())
+        };
         assert_eq!(text("content-range").as_deref(), content_range, "{range:?}");
         if head.status.is_success() {
             assert_eq!(&body[..], &blob_bytes()[bytes.clone()], "{range:?}");
-            assert_eq!(text("content-length"), Some(bytes.len().to_string()), "{range:?}");
+            assert_eq!(
+                text("content-length"),
+                Some(bytes.len().to_string()),
+                "{range:?}"
+            );
             assert_eq!(text("accept-ranges").as_deref(), Some("bytes"));
-            assert_eq!(text("docker-content-digest").as_deref(), Some(digest.as_str()));
+            assert_eq!(
+                text("docker-content-digest").as_deref(),
+                Some(digest.as_str())
+            );
             assert_eq!(text("etag"), Some(format!("\"{digest}\"")));
         }
     }
-    assert!(registry.take().is_empty(), "nothing of this needs the registry");
-    assert_eq!(proxy.metrics.client_bytes.get(), 1500 + 1000 + 1000 + 500 + 500 + 1);
+    assert!(
+        registry.take().is_empty(),
+        "nothing of this needs the registry"
+    );
+    assert_eq!(
+        proxy.metrics.client_bytes.get(),
+        1500 + 1000 + 1000 + 500 + 500 + 1
+    );
 }
 
 #[tokio::test]
@@ -80,11 +126,18 @@ async fn what_the_registry_knows_better_it_answers_itself() {
 #[tokio::test]
 async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
     let (registry, proxy) = mirrored().await;
-    let (head, body) = proxy.get(&blob_path(), &[("range", "bytes=0-1,500-1099,-3")]).await;
+    let (head, body) = proxy
+        .get(&blob_path(), &[("range", "bytes=0-1,500-1099,-3")])
+        .await;
     let text = |name: &str| head.headers[name].to_str().unwrap().to_owned();
-    assert_eq!((head.status, text("content-length")), (StatusCode::PARTIAL_CONTENT, body.len().to_string()));
+    assert_eq!(
+        (head.status, text("content-length")),
+        (StatusCode::PARTIAL_CONTENT, body.len().to_string())
+    );
     let content_type = text("content-type");
-    let boundary = content_type.strip_prefix("multipart/byteranges; boundary=").unwrap();
+    let boundary = content_type
+        .strip_prefix("multipart/byteranges; boundary=")
+        .unwrap();
     let mut expected = Vec::new();
     for (part, range) in [0..2, 500..1100, 1497..1500].into_iter().enumerate() {
         let line = if part == 0 { "" } else { "\r\n" };
@@ -97,22 +150,54 @@ async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
     }
     expected.extend(format!("\r\n--{boundary}--\r\n").bytes());
     assert!(body[..] == expected, "{}", String::from_utf8_lossy(&body));
-    assert_eq!((proxy.opened(), proxy.metrics.client_bytes.get()), (3, 2 + 600 + 3));
+    assert_eq!(
+        (proxy.opened(), proxy.metrics.client_bytes.get()),
+        (3, 2 + 600 + 3)
+    );
 
     // One that is left is an ordinary part.
-    let (head, body) = proxy.get(&blob_path(), &[("range", "bytes=0-1,1500-")]).await;
-    assert_eq!((head.status, &body[..]), (StatusCode::PARTIAL_CONTENT, &blob_bytes()[..2]));
+    let (head, body) = proxy
+        .get(&blob_path(), &[("range", "bytes=0-1,1500-")])
+        .await;
+    assert_eq!(
+        (head.status, &body[..]),
+        (StatusCode::PARTIAL_CONTENT, &blob_bytes()[..2])
+    );
     assert_eq!(head.headers["content-range"], "bytes 0-1/1500");
-    assert_eq!(proxy.get(&blob_path(), &[("range", "bytes=1500-,1600-")]).await.0.status, 416);
+    assert_eq!(
+        proxy
+            .get(&blob_path(), &[("range", "bytes=1500-,1600-")])
+            .await
+            .0
+            .status,
+        416
+    );
 
     // The registry could answer with a redirect, which who asks for several does not follow.
     let many = format!("bytes={}", vec!["0-0"; 300].join(","));
-    assert_eq!(proxy.get(&blob_path(), &[("range", &many)]).await.0.status, StatusCode::BAD_REQUEST);
+    assert_eq!(
+        proxy.get(&blob_path(), &[("range", &many)]).await.0.status,
+        StatusCode::BAD_REQUEST
+    );
     for (granted, swarm) in [(false, Swarm::Gives), (true, Swarm::FailsToOpen)] {
-        let encoded = |seen: &_| Reply::Say(answer(seen, 200, &[("content-encoding", "gzip")], HELLO));
+        let encoded =
+            |seen: &_| Reply::Say(answer(seen, 200, &[("content-encoding", "gzip")], HELLO));
         let registry = Registry::start(None, encoded).await;
-        let proxy = Setup { granted, swarm, ..Setup::of(&registry) }.start().await;
-        assert_eq!(proxy.get(&blob_path(), &[("range", "bytes=0-1,4-5")]).await.0.status, StatusCode::BAD_REQUEST);
+        let proxy = Setup {
+            granted,
+            swarm,
+            ..Setup::of(&registry)
+        }
+        .start()
+        .await;
+        assert_eq!(
+            proxy
+                .get(&blob_path(), &[("range", "bytes=0-1,4-5")])
+                .await
+                .0
+                .status,
+            StatusCode::BAD_REQUEST
+        );
         assert!(registry.take().iter().all(|seen| seen.method == "HEAD"));
     }
     assert!(registry.take().is_empty());
@@ -123,12 +208,24 @@ async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
 async fn a_refused_client_gets_the_registrys_own_words() {
     const BEARER: &str = "Bearer realm=\"https://auth.example/token\"";
     let registry = Registry::start(None, |seen| {
-        let headers = [("www-authenticate", BEARER), ("content-type", "application/json")];
+        let headers = [
+            ("www-authenticate", BEARER),
+            ("content-type", "application/json"),
+        ];
         Reply::Say(answer(seen, 401, &headers, b"{\"errors\":[]}"))
     })
     .await;
-    let proxy = Setup { granted: false, ..Setup::of(&registry) }.start().await;
-    for headers in [&[][..], &[("range", "bytes=9999-")], &[("range", "nonsense")]] {
+    let proxy = Setup {
+        granted: false,
+        ..Setup::of(&registry)
+    }
+    .start()
+    .await;
+    for headers in [
+        &[][..],
+        &[("range", "bytes=9999-")],
+        &[("range", "nonsense")],
+    ] {
         let (head, body) = proxy.get(&blob_path(), headers).await;
         assert_eq!(head.status, 401);
         assert_eq!(head.headers["www-authenticate"], BEARER);
@@ -137,23 +234,43 @@ async fn a_refused_client_gets_the_registrys_own_words() {
     assert_eq!((proxy.opened(), proxy.metrics.client_bytes.get()), (0, 0));
 
     let registry = Registry::start(None, |_| Reply::Say(reply(500, &[], b""))).await;
-    let proxy = Setup { granted: false, ..Setup::of(&registry) }.start().await;
+    let proxy = Setup {
+        granted: false,
+        ..Setup::of(&registry)
+    }
+    .start()
+    .await;
     assert_eq!(proxy.get(&blob_path(), &[]).await.0.status, 503);
-    assert_eq!((proxy.opened(), registry.one().method.as_str()), (0, "HEAD"));
+    assert_eq!(
+        (proxy.opened(), registry.one().method.as_str()),
+        (0, "HEAD")
+    );
 }
 
 #[tokio::test]
 async fn blobs_without_length_or_bytes_pass_through() {
-    for said in [&[("content-length", "0")][..], &[("content-length", "17"), ("content-encoding", "gzip")]] {
+    for said in [
+        &[("content-length", "0")][..],
+        &[("content-length", "17"), ("content-encoding", "gzip")],
+    ] {
         let registry = Registry::start(None, move |seen| match seen.method.as_str() {
             "HEAD" => Reply::Say(reply(200, said, b"")),
             _ => hello(seen),
         })
         .await;
-        let proxy = Setup { granted: false, ..Setup::of(&registry) }.start().await;
+        let proxy = Setup {
+            granted: false,
+            ..Setup::of(&registry)
+        }
+        .start()
+        .await;
         assert_eq!(&proxy.get(&hello_path(), &[]).await.1[..], HELLO);
         let seen = registry.take();
-        assert!(seen.iter().map(|seen| seen.method.as_str()).eq(["HEAD", "GET"]));
+        assert!(
+            seen.iter()
+                .map(|seen| seen.method.as_str())
+                .eq(["HEAD", "GET"])
+        );
         assert!(seen.iter().all(|seen| seen.path == hello_path() && seen.headers["host"] == "registry.example"));
         // What has another digest is never whole.
         assert_eq!(proxy.get(&blob_path(), &[]).await.0.status, 502);
@@ -165,7 +282,12 @@ async fn blobs_without_length_or_bytes_pass_through() {
 async fn the_registry_delivers_when_the_swarm_does_not_begin() {
     let registry = Registry::start(None, hello).await;
     for swarm in [Swarm::FailsToOpen, Swarm::FailsAtFirst, Swarm::EndsAtFirst] {
-        let proxy = Setup { swarm, ..Setup::of(&registry) }.start().await;
+        let proxy = Setup {
+            swarm,
+            ..Setup::of(&registry)
+        }
+        .start()
+        .await;
         let headers = [("range", "bytes=0-99"), ("authorization", "Bearer t")];
         proxy.grant("http://registry.example:80", "library/busybox", &headers);
         let (head, body) = proxy.get(&blob_path(), &headers).await;
@@ -175,7 +297,9 @@ async fn the_registry_delivers_when_the_swarm_does_not_begin() {
             (&seen.headers["range"], &seen.headers["authorization"]),
             (&"bytes=0-99".parse().unwrap(), &"Bearer t".parse().unwrap())
         );
-        let label = FallbackLabel { reason: FallbackReason::NoCache };
+        let label = FallbackLabel {
+            reason: FallbackReason::NoCache,
+        };
         assert_eq!(proxy.metrics.fallbacks.get_or_create(&label).get(), 1);
     }
 }
@@ -190,15 +314,32 @@ async fn a_part_comes_without_a_redirect_also_from_the_registry() {
     .await;
     let moved = |_: &_| Reply::Say(reply(307, &[("location", "http://storage.example/x")], b""));
     let registry = Registry::start(None, moved).await;
-    let mut setup = Setup { swarm: Swarm::FailsToOpen, ..Setup::of(&registry) };
-    setup.hosts.insert("storage.example:80".into(), storage.server.address);
+    let mut setup = Setup {
+        swarm: Swarm::FailsToOpen,
+        ..Setup::of(&registry)
+    };
+    setup
+        .hosts
+        .insert("storage.example:80".into(), storage.server.address);
     let proxy = setup.start().await;
-    for (range, status) in [(Some("bytes=0-1"), 206), (Some("bytes=-2"), 206), (None, 307)] {
+    for (range, status) in [
+        (Some("bytes=0-1"), 206),
+        (Some("bytes=-2"), 206),
+        (None, 307),
+    ] {
         let headers: Vec<_> = range.iter().map(|range| ("range", *range)).collect();
         let (head, body) = proxy.get(&blob_path(), &headers).await;
-        assert_eq!((head.status.as_u16(), body.len()), (status, if status == 206 { 2 } else { 0 }), "{range:?}");
+        assert_eq!(
+            (head.status.as_u16(), body.len()),
+            (status, if status == 206 { 2 } else { 0 }),
+            "{range:?}"
+        );
     }
-    let asked: Vec<_> = storage.take().iter().map(|seen| seen.headers["range"].clone()).collect();
+    let asked: Vec<_> = storage
+        .take()
+        .iter()
+        .map(|seen| seen.headers["range"].clone())
+        .collect();
     assert_eq!(asked, ["bytes=0-1", "bytes=1498-1499"]);
 }
 
@@ -206,20 +347,42 @@ async fn a_part_comes_without_a_redirect_also_from_the_registry() {
 #[tokio::test]
 async fn the_registry_does_not_deliver_what_is_known_to_be_wrong() {
     let registry = Registry::start(None, hello).await;
-    let proxy = Setup { swarm: Swarm::IsWrong, ..Setup::of(&registry) }.start().await;
-    assert_eq!(proxy.get(&blob_path(), &[]).await.0.status, StatusCode::BAD_GATEWAY);
+    let proxy = Setup {
+        swarm: Swarm::IsWrong,
+        ..Setup::of(&registry)
+    }
+    .start()
+    .await;
+    assert_eq!(
+        proxy.get(&blob_path(), &[]).await.0.status,
+        StatusCode::BAD_GATEWAY
+    );
     assert_eq!((proxy.opened(), registry.take().len()), (1, 0));
 }
 
 #[tokio::test]
 async fn a_failure_midway_cuts_the_connection() {
     let registry = Registry::start(None, hello).await;
-    for failure in [Some(Err(PullError::Stopping)), None, Some(Ok(Bytes::from(vec![2; 1001])))] {
+    for failure in [
+        Some(Err(PullError::Stopping)),
+        None,
+        Some(Ok(Bytes::from(vec![2; 1001]))),
+    ] {
         let (proxy, give) = Setup::of(&registry).start_slow().await;
         let answer = proxy.send(request("GET", &blob_path(), &[])).await;
-        assert_eq!((answer.status(), answer.headers()["content-length"].to_str().unwrap()), (StatusCode::OK, "1500"));
+        assert_eq!(
+            (
+                answer.status(),
+                answer.headers()["content-length"].to_str().unwrap()
+            ),
+            (StatusCode::OK, "1500")
+        );
         let mut body = answer.into_body();
-        timeout(PATIENCE, body.frame()).await.unwrap().unwrap().unwrap();
+        timeout(PATIENCE, body.frame())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
         if let Some(failure) = failure {
             give.send(failure).await.unwrap();
         }
@@ -234,20 +397,43 @@ async fn a_failure_midway_cuts_the_connection() {
 async fn bytes_reach_the_client_while_others_are_awaited() {
     let registry = Registry::start(None, hello).await;
     let (proxy, give) = Setup::of(&registry).start_slow().await;
-    let mut body = proxy.send(request("GET", &blob_path(), &[])).await.into_body();
-    let first = timeout(PATIENCE, body.frame()).await.unwrap().unwrap().unwrap();
+    let mut body = proxy
+        .send(request("GET", &blob_path(), &[]))
+        .await
+        .into_body();
+    let first = timeout(PATIENCE, body.frame())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
     assert_eq!(first.into_data().unwrap().len(), 500);
     give.send(Ok(Bytes::from(vec![2; 1000]))).await.unwrap();
-    assert_eq!(timeout(PATIENCE, body.collect()).await.unwrap().unwrap().to_bytes().len(), 1000);
+    assert_eq!(
+        timeout(PATIENCE, body.collect())
+            .await
+            .unwrap()
+            .unwrap()
+            .to_bytes()
+            .len(),
+        1000
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn headers_do_not_wait_for_bytes_for_ever() {
     let registry = Registry::start(None, hello).await;
     let (give, given) = mpsc::channel(2);
-    let proxy = Setup { swarm: Swarm::Waits(Mutex::new(Some(given))), ..Setup::of(&registry) }.start().await;
+    let proxy = Setup {
+        swarm: Swarm::Waits(Mutex::new(Some(given))),
+        ..Setup::of(&registry)
+    }
+    .start()
+    .await;
     let answer = proxy.send(request("GET", &blob_path(), &[])).await;
     assert_eq!(answer.status(), 200);
     give.send(Ok(Bytes::from(blob_bytes()))).await.unwrap();
-    assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), blob_bytes());
+    assert_eq!(
+        answer.into_body().collect().await.unwrap().to_bytes(),
+        blob_bytes()
+    );
 }

@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::support::{
-    PATIENCE, Registry, Setup, TestCa, answer, blob_path, exchange, hello, mirror_of, mirrored, request, server_name,
-    tls_client, trusting,
+    PATIENCE, Registry, Setup, TestCa, answer, blob_path, exchange, hello, mirror_of, mirrored,
+    request, server_name, tls_client, trusting,
 };
 use crate::{Proxy, ProxyError, Settings};
 
@@ -20,7 +20,9 @@ async fn raw(stream: &mut TcpStream, bytes: &[u8]) -> String {
     stream.write_all(bytes).await.unwrap();
     let mut heard = Vec::new();
     // A reset counts as an end; what came before it is what matters.
-    let _ = timeout(PATIENCE, stream.read_to_end(&mut heard)).await.unwrap();
+    let _ = timeout(PATIENCE, stream.read_to_end(&mut heard))
+        .await
+        .unwrap();
     String::from_utf8_lossy(&heard).into_owned()
 }
 
@@ -37,10 +39,17 @@ async fn oversized_and_ambiguous_requests_are_refused() {
     ] {
         let request = format!("GET /v2/ HTTP/1.1\r\nhost: localhost\r\n{headers}\r\n");
         let answer = raw(&mut proxy.dial().await, request.as_bytes()).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{status} {answer}");
+        assert!(
+            answer.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{status} {answer}"
+        );
     }
     let chunked = b"POST /v2/ HTTP/1.0\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n";
-    assert!(raw(&mut proxy.dial().await, chunked).await.contains(" 400 "));
+    assert!(
+        raw(&mut proxy.dial().await, chunked)
+            .await
+            .contains(" 400 ")
+    );
     assert!(registry.take().is_empty());
 }
 
@@ -51,13 +60,23 @@ async fn silent_clients_are_let_go() {
     let mut silent = proxy.dial().await;
     let mut heard = Vec::new();
     silent.read_to_end(&mut heard).await.unwrap();
-    assert!((10..60).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
+    assert!(
+        (10..60).contains(&start.elapsed().as_secs()),
+        "{:?}",
+        start.elapsed()
+    );
 
     let mut idle = proxy.dial().await;
-    idle.write_all(b"GET /v2/a/blobs/x HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+    idle.write_all(b"GET /v2/a/blobs/x HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        .await
+        .unwrap();
     let start = Instant::now();
     idle.read_to_end(&mut heard).await.unwrap();
-    assert!((60..120).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
+    assert!(
+        (60..120).contains(&start.elapsed().as_secs()),
+        "{:?}",
+        start.elapsed()
+    );
     assert!(heard.starts_with(b"HTTP/1.1 400 "));
 }
 
@@ -72,18 +91,32 @@ async fn a_client_that_stops_in_its_request_is_given_up() {
     stops.write_all(head.as_bytes()).await.unwrap();
     let mut heard = Vec::new();
     stops.read_to_end(&mut heard).await.unwrap();
-    assert!((60..120).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
-    assert!(heard.starts_with(b"HTTP/1.1 408 "), "{}", String::from_utf8_lossy(&heard));
+    assert!(
+        (60..120).contains(&start.elapsed().as_secs()),
+        "{:?}",
+        start.elapsed()
+    );
+    assert!(
+        heard.starts_with(b"HTTP/1.1 408 "),
+        "{}",
+        String::from_utf8_lossy(&heard)
+    );
 }
 
 /// And the registry's connection with it.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_reads_nothing_is_given_up_at_last() {
     const LENGTH: usize = 64 << 20;
-    let registry = Registry::start(None, |seen| Reply::Say(answer(seen, 200, &[], &vec![0; LENGTH]))).await;
+    let registry = Registry::start(None, |seen| {
+        Reply::Say(answer(seen, 200, &[], &vec![0; LENGTH]))
+    })
+    .await;
     let proxy = Setup::of(&registry).start().await;
     let mut stops = proxy.dial().await;
-    stops.write_all(b"GET http://registry.example/x HTTP/1.1\r\nhost: registry.example\r\n\r\n").await.unwrap();
+    stops
+        .write_all(b"GET http://registry.example/x HTTP/1.1\r\nhost: registry.example\r\n\r\n")
+        .await
+        .unwrap();
     tokio::time::sleep(Duration::from_secs(20 * 60)).await;
     // Container runtimes come back to a layer after minutes.
     let mut some = vec![0; LENGTH / 4];
@@ -91,7 +124,11 @@ async fn a_client_that_reads_nothing_is_given_up_at_last() {
     tokio::time::sleep(Duration::from_secs(31 * 60)).await;
     let mut rest = Vec::new();
     let _ = stops.read_to_end(&mut rest).await;
-    assert!(some.len() + rest.len() < LENGTH, "{} bytes came", some.len() + rest.len());
+    assert!(
+        some.len() + rest.len() < LENGTH,
+        "{} bytes came",
+        some.len() + rest.len()
+    );
 }
 
 #[tokio::test]
@@ -101,13 +138,25 @@ async fn a_tls_listener_speaks_nothing_else() {
     let mut setup = Setup::of(&registry);
     setup.settings.tls = Some(ca.certificate(&["localhost"]));
     let proxy = setup.start().await;
-    let answer = raw(&mut proxy.dial().await, b"GET /v2/ HTTP/1.1\r\nhost: localhost\r\n\r\n").await;
+    let answer = raw(
+        &mut proxy.dial().await,
+        b"GET /v2/ HTTP/1.1\r\nhost: localhost\r\n\r\n",
+    )
+    .await;
     assert!(!answer.starts_with("HTTP/"), "{answer}");
     assert!(registry.take().is_empty());
     let tls = tls_client(&trusting(&[&ca.pair.chain[0]]));
-    let stream = tls.connect(server_name("localhost"), proxy.dial().await).await.unwrap();
-    let answer = exchange(stream, request("GET", &blob_path(), &[])).await.unwrap();
-    assert_eq!(answer.into_body().collect().await.unwrap().to_bytes().len(), 1500);
+    let stream = tls
+        .connect(server_name("localhost"), proxy.dial().await)
+        .await
+        .unwrap();
+    let answer = exchange(stream, request("GET", &blob_path(), &[]))
+        .await
+        .unwrap();
+    assert_eq!(
+        answer.into_body().collect().await.unwrap().to_bytes().len(),
+        1500
+    );
 }
 
 #[tokio::test]
@@ -115,9 +164,17 @@ async fn a_key_of_another_certificate_is_refused_at_start() {
     let ca = TestCa::new();
     let mut pair = ca.certificate(&["localhost"]);
     pair.key = ca.certificate(&["localhost"]).key;
-    let settings = Settings { tls: Some(pair), ..mirror_of("http://registry.example".into()) };
+    let settings = Settings {
+        tls: Some(pair),
+        ..mirror_of("http://registry.example".into())
+    };
     let running = Setup::of(&Registry::start(None, hello).await).start().await;
-    let made = Proxy::new(&settings, running.proxy.upstream.clone(), running.blobs, running.metrics);
+    let made = Proxy::new(
+        &settings,
+        running.proxy.upstream.clone(),
+        running.blobs,
+        running.metrics,
+    );
     assert!(matches!(made, Err(ProxyError::Tls(_))));
 }
 
@@ -125,7 +182,10 @@ async fn a_key_of_another_certificate_is_refused_at_start() {
 async fn a_stop_lets_answers_finish_and_takes_no_new_clients() {
     let registry = Registry::start(None, hello).await;
     let (mut proxy, give) = Setup::of(&registry).start_slow().await;
-    let mut body = proxy.send(request("GET", &blob_path(), &[])).await.into_body();
+    let mut body = proxy
+        .send(request("GET", &blob_path(), &[]))
+        .await
+        .into_body();
     body.frame().await.unwrap().unwrap();
     proxy.stop.cancel();
     let deadline = Instant::now() + PATIENCE;
@@ -134,8 +194,19 @@ async fn a_stop_lets_answers_finish_and_takes_no_new_clients() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     give.send(Ok(Bytes::from(vec![2; 1000]))).await.unwrap();
-    assert_eq!(timeout(PATIENCE, body.collect()).await.unwrap().unwrap().to_bytes().len(), 1000);
-    timeout(PATIENCE, proxy.task.take().unwrap()).await.unwrap().unwrap();
+    assert_eq!(
+        timeout(PATIENCE, body.collect())
+            .await
+            .unwrap()
+            .unwrap()
+            .to_bytes()
+            .len(),
+        1000
+    );
+    timeout(PATIENCE, proxy.task.take().unwrap())
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,6 +217,10 @@ async fn a_stop_cuts_what_does_not_finish() {
     proxy.stop.cancel();
     let start = Instant::now();
     proxy.task.take().unwrap().await.unwrap();
-    assert!((10..20).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
+    assert!(
+        (10..20).contains(&start.elapsed().as_secs()),
+        "{:?}",
+        start.elapsed()
+    );
     assert!(answer.into_body().collect().await.is_err());
 }

@@ -14,13 +14,18 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::support::{PATIENCE, Registry, Running, Setup, TestCa, blob_path, hello, server_name, tls_client, trusting};
+use super::support::{
+    PATIENCE, Registry, Running, Setup, TestCa, blob_path, hello, server_name, tls_client, trusting,
+};
 use crate::hijack::HijackSettings;
 
 /// A proxy that ends the TLS of `a.example`.
 fn hijacking(registry: &Registry, ca: &TestCa) -> Setup {
     let mut setup = Setup::of(registry);
-    setup.settings.hijack = Some(HijackSettings { pair: ca.pair.clone(), hosts: vec!["a.example".parse().unwrap()] });
+    setup.settings.hijack = Some(HijackSettings {
+        pair: ca.pair.clone(),
+        hosts: vec!["a.example".parse().unwrap()],
+    });
     setup
 }
 
@@ -29,7 +34,10 @@ async fn tls(proxy: &Running, ca: &TestCa) -> TlsStream<TcpStream> {
     assert_eq!(status, 200);
     let mut config = ClientConfig::clone(tls_client(&trusting(&[&ca.pair.chain[0]])).config());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let stream = TlsConnector::from(Arc::new(config)).connect(server_name("a.example"), stream).await.unwrap();
+    let stream = TlsConnector::from(Arc::new(config))
+        .connect(server_name("a.example"), stream)
+        .await
+        .unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
     stream
 }
@@ -39,12 +47,16 @@ type Sender = SendRequest<Empty<Bytes>>;
 /// A client, and the end of its connection.
 async fn client(proxy: &Running, ca: &TestCa) -> (Sender, JoinHandle<Result<(), hyper::Error>>) {
     let io = TokioIo::new(tls(proxy, ca).await);
-    let (sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
+    let (sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
+        .await
+        .unwrap();
     (sender, tokio::spawn(connection))
 }
 
 fn get(path: &str) -> http::Request<Empty<Bytes>> {
-    http::Request::get(format!("https://a.example{path}")).body(Empty::new()).unwrap()
+    http::Request::get(format!("https://a.example{path}"))
+        .body(Empty::new())
+        .unwrap()
 }
 
 #[tokio::test]
@@ -52,7 +64,11 @@ async fn a_stop_lets_answers_finish_and_takes_no_more_requests() {
     let (registry, ca) = (Registry::start(None, hello).await, TestCa::new());
     let (mut proxy, give) = hijacking(&registry, &ca).start_slow().await;
     let (mut sender, ended) = client(&proxy, &ca).await;
-    let mut body = sender.send_request(get(&blob_path())).await.unwrap().into_body();
+    let mut body = sender
+        .send_request(get(&blob_path()))
+        .await
+        .unwrap()
+        .into_body();
     body.frame().await.unwrap().unwrap();
     proxy.stop.cancel();
     // As soon as the client has been told, it sends no more over this connection.
@@ -63,8 +79,19 @@ async fn a_stop_lets_answers_finish_and_takes_no_more_requests() {
     };
     timeout(PATIENCE, refused).await.unwrap();
     give.send(Ok(Bytes::from(vec![2; 1000]))).await.unwrap();
-    assert_eq!(timeout(PATIENCE, body.collect()).await.unwrap().unwrap().to_bytes().len(), 1000);
-    timeout(PATIENCE, proxy.task.take().unwrap()).await.unwrap().unwrap();
+    assert_eq!(
+        timeout(PATIENCE, body.collect())
+            .await
+            .unwrap()
+            .unwrap()
+            .to_bytes()
+            .len(),
+        1000
+    );
+    timeout(PATIENCE, proxy.task.take().unwrap())
+        .await
+        .unwrap()
+        .unwrap();
     timeout(PATIENCE, ended).await.unwrap().unwrap().unwrap();
 }
 
@@ -77,7 +104,11 @@ async fn a_stop_cuts_what_does_not_finish() {
     proxy.stop.cancel();
     let start = Instant::now();
     proxy.task.take().unwrap().await.unwrap();
-    assert!((10..20).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
+    assert!(
+        (10..20).contains(&start.elapsed().as_secs()),
+        "{:?}",
+        start.elapsed()
+    );
     assert!(answer.into_body().collect().await.is_err());
     // Nobody is left who could take it.
     timeout(PATIENCE, give.closed()).await.unwrap();
@@ -90,16 +121,35 @@ async fn silent_clients_are_let_go() {
     let start = Instant::now();
     let mut nothing = tls(&proxy, &ca).await;
     let _ = nothing.read_to_end(&mut Vec::new()).await;
-    assert!((10..60).contains(&start.elapsed().as_secs()), "{:?} without a word", start.elapsed());
+    assert!(
+        (10..60).contains(&start.elapsed().as_secs()),
+        "{:?} without a word",
+        start.elapsed()
+    );
 
     let start = Instant::now();
     let (_sender, ended) = client(&proxy, &ca).await;
     let _ = ended.await.unwrap();
-    assert!((10..60).contains(&start.elapsed().as_secs()), "{:?} without a request", start.elapsed());
+    assert!(
+        (10..60).contains(&start.elapsed().as_secs()),
+        "{:?} without a request",
+        start.elapsed()
+    );
 
     let (mut sender, ended) = client(&proxy, &ca).await;
-    sender.send_request(get(&blob_path())).await.unwrap().into_body().collect().await.unwrap();
+    sender
+        .send_request(get(&blob_path()))
+        .await
+        .unwrap()
+        .into_body()
+        .collect()
+        .await
+        .unwrap();
     let start = Instant::now();
     let _ = ended.await.unwrap();
-    assert!((60..120).contains(&start.elapsed().as_secs()), "{:?} after a request", start.elapsed());
+    assert!(
+        (60..120).contains(&start.elapsed().as_secs()),
+        "{:?} after a request",
+        start.elapsed()
+    );
 }

@@ -18,26 +18,58 @@ const HOPS: &str = "x-request-id";
 /// Redirects as it is told to, and asks for a password at somebody else's at the end.
 fn redirecting(seen: &Seen) -> Reply {
     let link = ("link", "</v2/p/x/tags/list?last=1&n=1>; rel=\"next\"");
-    let hop = seen.header(HOPS).and_then(|hops| hops.split('|').next()?.split_once(' '));
+    let hop = seen
+        .header(HOPS)
+        .and_then(|hops| hops.split('|').next()?.split_once(' '));
     Reply::Say(match hop {
-        Some((status, location)) => reply(status.parse().unwrap(), &[link, ("location", location)], b""),
-        None => reply(401, &[link, ("www-authenticate", "Bearer realm=\"http://b.example/token\"")], b""),
+        Some((status, location)) => reply(
+            status.parse().unwrap(),
+            &[link, ("location", location)],
+            b"",
+        ),
+        None => reply(
+            401,
+            &[
+                link,
+                (
+                    "www-authenticate",
+                    "Bearer realm=\"http://b.example/token\"",
+                ),
+            ],
+            b"",
+        ),
     })
 }
 
 /// Registries a.example and b.example. The latter is also at another port of the first.
 async fn two() -> (Registry, Registry) {
-    (Registry::start(None, redirecting).await, Registry::start(None, redirecting).await)
+    (
+        Registry::start(None, redirecting).await,
+        Registry::start(None, redirecting).await,
+    )
 }
 
 /// An agent that mirrors b.example where it is asked for no other; `chosen` by its operator, or else by default.
 async fn agent(a: &Registry, b: &Registry, chosen: bool) -> Running {
     let mut setup = Setup::of(b);
-    let via =
-        ["a.example", "b.example"].map(|host| (host.parse().unwrap(), format!("http://{host}/v2").parse().unwrap()));
+    let via = ["a.example", "b.example"].map(|host| {
+        (
+            host.parse().unwrap(),
+            format!("http://{host}/v2").parse().unwrap(),
+        )
+    });
     let remote = Some("http://b.example".to_owned());
-    setup.settings.mirror = MirrorSettings { remote, chosen, via: via.into(), ..setup.settings.mirror };
-    for (host, registry) in [("a.example:80", a), ("b.example:80", b), ("a.example:8080", b)] {
+    setup.settings.mirror = MirrorSettings {
+        remote,
+        chosen,
+        via: via.into(),
+        ..setup.settings.mirror
+    };
+    for (host, registry) in [
+        ("a.example:80", a),
+        ("b.example:80", b),
+        ("a.example:8080", b),
+    ] {
         setup.hosts.insert(host.into(), registry.server.address);
     }
     setup.start().await
@@ -48,39 +80,77 @@ async fn what_a_registry_names_keeps_its_name() {
     let (a, b) = two().await;
     let proxy = agent(&a, &b, false).await;
     for (location, told) in [
-        ("/v2/p/library/x/manifests/1", "/v2/p/library/x/manifests/1?ns=a.example"),
-        ("http://a.example/v2/x/blobs/y?sig=1", "/v2/x/blobs/y?sig=1&ns=a.example"),
+        (
+            "/v2/p/library/x/manifests/1",
+            "/v2/p/library/x/manifests/1?ns=a.example",
+        ),
+        (
+            "http://a.example/v2/x/blobs/y?sig=1",
+            "/v2/x/blobs/y?sig=1&ns=a.example",
+        ),
         ("2", "/v2/p/x/manifests/2?ns=a.example"),
         ("/login", "http://a.example/login"),
         ("http://a.example:8080/v2/x", "http://a.example:8080/v2/x"),
         ("//b.example/v2/x", "http://b.example/v2/x"),
         ("/v2/x?ns=b.example", "http://a.example/v2/x?ns=b.example"),
-        ("https://storage.example/x?s=1&t=2", "https://storage.example/x?s=1&t=2"),
+        (
+            "https://storage.example/x?s=1&t=2",
+            "https://storage.example/x?s=1&t=2",
+        ),
     ] {
         let hop = format!("307 {location}");
-        let (head, _) = proxy.get("/v2/p/x/manifests/1?ns=a.example", &[(HOPS, &hop)]).await;
-        assert_eq!((head.status, &head.headers[LOCATION]), (StatusCode::TEMPORARY_REDIRECT, &told.parse().unwrap()));
-        assert_eq!(head.headers["link"], "</v2/p/x/tags/list?last=1&n=1&ns=a.example>; rel=\"next\"");
+        let (head, _) = proxy
+            .get("/v2/p/x/manifests/1?ns=a.example", &[(HOPS, &hop)])
+            .await;
+        assert_eq!(
+            (head.status, &head.headers[LOCATION]),
+            (StatusCode::TEMPORARY_REDIRECT, &told.parse().unwrap())
+        );
+        assert_eq!(
+            head.headers["link"],
+            "</v2/p/x/tags/list?last=1&n=1&ns=a.example>; rel=\"next\""
+        );
     }
-    let (head, _) = proxy.get("/v2/p/x/manifests/1?ns=a.example", &[(HOPS, "307 http://")]).await;
-    assert!(!head.headers.contains_key(LOCATION), "a client would read it in another way");
+    let (head, _) = proxy
+        .get("/v2/p/x/manifests/1?ns=a.example", &[(HOPS, "307 http://")])
+        .await;
+    assert!(
+        !head.headers.contains_key(LOCATION),
+        "a client would read it in another way"
+    );
     assert_eq!((a.take().len(), b.take().len()), (9, 0));
 }
 
 /// A client that follows redirects as containerd and Go do: its credentials stay with the host that they were sent to. Tells how often
 /// it has asked the agent.
-async fn follow(proxy: &Running, path: String, secret: &str, client: &str, mut hops: Vec<String>) -> usize {
+async fn follow(
+    proxy: &Running,
+    path: String,
+    secret: &str,
+    client: &str,
+    mut hops: Vec<String>,
+) -> usize {
     let agent = "http://agent.example";
     let (mut path, mut asked) = (path, 0);
     loop {
         let told = hops.join("|");
-        let mut headers = vec![(AUTHORIZATION.as_str(), secret), (USER_AGENT.as_str(), client)];
+        let mut headers = vec![
+            (AUTHORIZATION.as_str(), secret),
+            (USER_AGENT.as_str(), client),
+        ];
         headers.extend((!told.is_empty()).then_some((HOPS, told.as_str())));
         let (head, _) = proxy.get(&path, &headers).await;
         asked += 1;
-        let location = head.headers.get(LOCATION).filter(|_| head.status.is_redirection());
-        let Some(location) = location.and_then(|location| location.to_str().ok()) else { return asked };
-        let url = resolve(&format!("{agent}{path}").parse().unwrap(), location).unwrap().to_string();
+        let location = head
+            .headers
+            .get(LOCATION)
+            .filter(|_| head.status.is_redirection());
+        let Some(location) = location.and_then(|location| location.to_str().ok()) else {
+            return asked;
+        };
+        let url = resolve(&format!("{agent}{path}").parse().unwrap(), location)
+            .unwrap()
+            .to_string();
         match url.strip_prefix(agent) {
             Some(next) => path = next.to_owned(),
             None => return asked,
@@ -111,9 +181,19 @@ async fn no_registry_sees_credentials_of_another() {
         "/v2/x/manifests/1?ns=a.example",
         "http://",
     ];
-    const PATHS: [&str; 4] = ["/v2/", "/v2/p/x/manifests/1", "/v2/x/tags/list", "/v2/x/blobs/uploads/1"];
-    const CLIENTS: [&str; 5] =
-        ["containerd/v2.1.4", "containers/5.23", "soci", "buildkit/v0.32", "docker/29.1.0 go/go1.25.1"];
+    const PATHS: [&str; 4] = [
+        "/v2/",
+        "/v2/p/x/manifests/1",
+        "/v2/x/tags/list",
+        "/v2/x/blobs/uploads/1",
+    ];
+    const CLIENTS: [&str; 5] = [
+        "containerd/v2.1.4",
+        "containers/5.23",
+        "soci",
+        "buildkit/v0.32",
+        "docker/29.1.0 go/go1.25.1",
+    ];
     let (a, b) = two().await;
     let (default, chosen) = (agent(&a, &b, false).await, agent(&a, &b, true).await);
     let mirror_of_a = default.mirror_of("http://a.example").await;
@@ -122,29 +202,51 @@ async fn no_registry_sees_credentials_of_another() {
     let (mut exchanges, mut followed) = (0, 0);
     while exchanges < EXCHANGES {
         let hops: Vec<String> = (0..pick(&["", "1", "12", "123"]).len())
-            .map(|_| format!("{} {}", pick(&["301", "302", "303", "307", "308", "201"]), pick(&LOCATIONS)))
+            .map(|_| {
+                format!(
+                    "{} {}",
+                    pick(&["301", "302", "303", "307", "308", "201"]),
+                    pick(&LOCATIONS)
+                )
+            })
             .collect();
         let (path, client) = (pick(&PATHS).to_owned(), pick(&CLIENTS));
-        let (proxy, host, path) = match pick(&["a.example", "b.example", "its port", "chosen", "default"]) {
-            "its port" => (&mirror_of_a, "a.example", path),
-            "chosen" => (&chosen, "b.example", path),
-            "default" if client.starts_with("docker/") => (&default, "b.example", path),
-            "default" => {
-                let (head, told) = default.get(&path, &[("authorization", "anybody"), ("user-agent", client)]).await;
-                assert_eq!(head.status, StatusCode::BAD_REQUEST);
-                assert!(String::from_utf8_lossy(&told).contains("registry_mirror.remote"), "{told:?}");
-                continue;
-            }
-            host => (&default, host, format!("{path}?ns={host}")),
-        };
+        let (proxy, host, path) =
+            match pick(&["a.example", "b.example", "its port", "chosen", "default"]) {
+                "its port" => (&mirror_of_a, "a.example", path),
+                "chosen" => (&chosen, "b.example", path),
+                "default" if client.starts_with("docker/") => (&default, "b.example", path),
+                "default" => {
+                    let (head, told) = default
+                        .get(
+                            &path,
+                            &[("authorization", "anybody"), ("user-agent", client)],
+                        )
+                        .await;
+                    assert_eq!(head.status, StatusCode::BAD_REQUEST);
+                    assert!(
+                        String::from_utf8_lossy(&told).contains("registry_mirror.remote"),
+                        "{told:?}"
+                    );
+                    continue;
+                }
+                host => (&default, host, format!("{path}?ns={host}")),
+            };
         let asked = follow(proxy, path, host, client, hops).await;
         exchanges += asked;
         followed += asked - 1;
     }
-    assert!(followed > EXCHANGES / 10, "{followed} redirects were followed");
+    assert!(
+        followed > EXCHANGES / 10,
+        "{followed} redirects were followed"
+    );
     for (registry, own) in [(a, "a.example"), (b, "b.example")] {
         let seen = registry.take();
-        assert!(seen.len() > EXCHANGES / 3, "{own} was asked {} times", seen.len());
+        assert!(
+            seen.len() > EXCHANGES / 3,
+            "{own} was asked {} times",
+            seen.len()
+        );
         for seen in seen {
             assert_eq!(seen.headers[AUTHORIZATION], own, "seed {SEED}: {seen:?}");
         }
@@ -176,26 +278,73 @@ async fn while_a_registry_is_down_clients_are_asked_as_it_asked_them() {
     use StatusCode as Status;
     let basic = Some("Basic realm=\"r\"");
     let cases = [
-        (locked as fn(&Seen) -> _, WhenRegistryDown::Seen, Status::UNAUTHORIZED, Status::UNAUTHORIZED, basic),
-        (locked, WhenRegistryDown::Deny, Status::SERVICE_UNAVAILABLE, Status::SERVICE_UNAVAILABLE, None),
-        (open, WhenRegistryDown::Seen, Status::OK, Status::SERVICE_UNAVAILABLE, None),
+        (
+            locked as fn(&Seen) -> _,
+            WhenRegistryDown::Seen,
+            Status::UNAUTHORIZED,
+            Status::UNAUTHORIZED,
+            basic,
+        ),
+        (
+            locked,
+            WhenRegistryDown::Deny,
+            Status::SERVICE_UNAVAILABLE,
+            Status::SERVICE_UNAVAILABLE,
+            None,
+        ),
+        (
+            open,
+            WhenRegistryDown::Seen,
+            Status::OK,
+            Status::SERVICE_UNAVAILABLE,
+            None,
+        ),
         // Of another repository than the one that the registry was asked for.
-        (tokens, WhenRegistryDown::Seen, Status::UNAUTHORIZED, Status::UNAUTHORIZED, Some(TOKENS)),
+        (
+            tokens,
+            WhenRegistryDown::Seen,
+            Status::UNAUTHORIZED,
+            Status::UNAUTHORIZED,
+            Some(TOKENS),
+        ),
         // Nobody needs a token, and its server may be down as well.
-        (tokens, WhenRegistryDown::Allow, Status::OK, Status::SERVICE_UNAVAILABLE, None),
+        (
+            tokens,
+            WhenRegistryDown::Allow,
+            Status::OK,
+            Status::SERVICE_UNAVAILABLE,
+            None,
+        ),
     ];
     for (answers, when_registry_down, root, blob, challenge) in cases {
         let mut registry = Registry::start(None, answers).await;
-        let mut setup = Setup { granted: false, ..Setup::of(&registry) };
+        let mut setup = Setup {
+            granted: false,
+            ..Setup::of(&registry)
+        };
         setup.settings.when_registry_down = when_registry_down;
         let proxy = setup.start().await;
         proxy.get("/v2/", &[]).await;
         registry.server.stop().await;
         let (again, _) = proxy.get("/v2/", &[]).await;
-        let said = again.headers.get("www-authenticate").map(|said| said.to_str().unwrap());
-        assert_eq!((again.status, said), (root, challenge), "{when_registry_down:?}");
+        let said = again
+            .headers
+            .get("www-authenticate")
+            .map(|said| said.to_str().unwrap());
+        assert_eq!(
+            (again.status, said),
+            (root, challenge),
+            "{when_registry_down:?}"
+        );
         let path = blob_path();
         assert_eq!(proxy.get(&path, &[]).await.0.status, blob);
-        assert_eq!(proxy.get(&path, &[("authorization", "Basic x")]).await.0.status, Status::SERVICE_UNAVAILABLE);
+        assert_eq!(
+            proxy
+                .get(&path, &[("authorization", "Basic x")])
+                .await
+                .0
+                .status,
+            Status::SERVICE_UNAVAILABLE
+        );
     }
 }

@@ -11,7 +11,8 @@ use hyper::body::Frame;
 use tokio::sync::mpsc;
 
 use super::support::{
-    BLOB, HELLO, IMAGE, LATE, Registry, Setup, answer, blob_path, hello, manifest, mirrored, request,
+    BLOB, HELLO, IMAGE, LATE, Registry, Setup, answer, blob_path, hello, manifest, mirrored,
+    request,
 };
 use crate::body::BoxError;
 use crate::mirror::MirrorSettings;
@@ -19,17 +20,39 @@ use crate::mirror::MirrorSettings;
 #[tokio::test]
 async fn absolute_urls_are_proxied() {
     let (registry, proxy) = mirrored().await;
-    let (head, body) = proxy.get("http://registry.example/f?a=b", &[("x-a", "b")]).await;
+    let (head, body) = proxy
+        .get("http://registry.example/f?a=b", &[("x-a", "b")])
+        .await;
     assert_eq!((head.status, &body[..]), (StatusCode::OK, HELLO));
     assert_eq!(head.headers["x-from"], "registry");
     let seen = registry.one();
-    assert_eq!((seen.path.as_str(), &seen.headers["x-a"]), ("/f?a=b", &"b".parse().unwrap()));
-    assert_eq!(seen.headers["host"], "registry.example", "the URL names the host, not the header");
+    assert_eq!(
+        (seen.path.as_str(), &seen.headers["x-a"]),
+        ("/f?a=b", &"b".parse().unwrap())
+    );
+    assert_eq!(
+        seen.headers["host"], "registry.example",
+        "the URL names the host, not the header"
+    );
 
-    assert_eq!(proxy.get(&format!("http://registry.example{}", blob_path()), &[]).await.1.len(), 1500);
+    assert_eq!(
+        proxy
+            .get(&format!("http://registry.example{}", blob_path()), &[])
+            .await
+            .1
+            .len(),
+        1500
+    );
     let unnamed = format!("http://{}/", registry.server.address);
-    assert_eq!(proxy.get(&unnamed, &[]).await.0.status, 403, "the dial filter's word");
-    assert_eq!(proxy.get("ftp://registry.example/", &[]).await.0.status, 400);
+    assert_eq!(
+        proxy.get(&unnamed, &[]).await.0.status,
+        403,
+        "the dial filter's word"
+    );
+    assert_eq!(
+        proxy.get("ftp://registry.example/", &[]).await.0.status,
+        400
+    );
     assert_eq!(proxy.send(request("OPTIONS", "*", &[])).await.status(), 400);
     assert!(registry.take().is_empty());
 }
@@ -55,8 +78,15 @@ async fn equal_questions_for_tags_and_tokens_are_asked_once() {
                 assert_eq!(answer.headers()["x-from"], "registry");
                 answer.into_body().collect().await.unwrap().to_bytes()
             };
-            let (same, other) = tokio::join!(join_all((0..10).map(|_| asked("Basic one"))), asked("Basic other"));
-            let whole = if method == "HEAD" { "" } else { "from the registry" };
+            let (same, other) = tokio::join!(
+                join_all((0..10).map(|_| asked("Basic one"))),
+                asked("Basic other")
+            );
+            let whole = if method == "HEAD" {
+                ""
+            } else {
+                "from the registry"
+            };
             assert!(same.iter().chain([&other]).all(|body| body == whole));
             assert_eq!(registry.take().len(), questions, "{method} {uri}");
         }
@@ -66,7 +96,10 @@ async fn equal_questions_for_tags_and_tokens_are_asked_once() {
 /// Whoever asks, and whatever for.
 #[tokio::test]
 async fn a_registry_that_asks_for_patience_is_left_alone() {
-    let registry = Registry::start(None, |_| Reply::Say(reply(503, &[("retry-after", "30")], b""))).await;
+    let registry = Registry::start(None, |_| {
+        Reply::Say(reply(503, &[("retry-after", "30")], b""))
+    })
+    .await;
     let proxy = Setup::of(&registry).start().await;
     let blob = format!("/v2/other/image/blobs/{BLOB}");
     for (path, who) in [
@@ -76,8 +109,15 @@ async fn a_registry_that_asks_for_patience_is_left_alone() {
         ("/v2/", "Basic bob"),
     ] {
         let (answer, _) = proxy.get(path, &[("authorization", who)]).await;
-        let wait: u64 = answer.headers["retry-after"].to_str().unwrap().parse().unwrap();
-        assert!(answer.status == 503 && (20..=30).contains(&wait), "{path} {answer:?}");
+        let wait: u64 = answer.headers["retry-after"]
+            .to_str()
+            .unwrap()
+            .parse()
+            .unwrap();
+        assert!(
+            answer.status == 503 && (20..=30).contains(&wait),
+            "{path} {answer:?}"
+        );
     }
     assert_eq!(registry.server.seen().len(), 1);
 }
@@ -87,11 +127,21 @@ async fn a_dead_registry_is_503() {
     let registry = Registry::start(None, hello).await;
     let mut setup = Setup::of(&registry);
     // A port that was free a moment ago: nothing listens there.
-    let free = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let free = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap();
     setup.hosts.insert("dead.example:80".into(), free);
     let proxy = setup.start().await;
     let (head, body) = proxy.get("http://dead.example/", &[]).await;
-    assert_eq!((head.status, &body[..]), (StatusCode::SERVICE_UNAVAILABLE, &b"dead.example did not answer\n"[..]));
+    assert_eq!(
+        (head.status, &body[..]),
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            &b"dead.example did not answer\n"[..]
+        )
+    );
 }
 
 #[tokio::test]
@@ -100,21 +150,44 @@ async fn a_mirror_asks_its_remote_or_the_namespace() {
     let other = Registry::start(None, hello).await;
     let mut setup = Setup::of(&registry);
     setup.settings.mirror.remote = Some("http://other.example".into());
-    setup.hosts.insert("other.example:80".into(), other.server.address);
+    setup
+        .hosts
+        .insert("other.example:80".into(), other.server.address);
     setup.granted = false;
     let proxy = setup.start().await;
     for path in ["/v2/", "/v2/library/busybox/tags/list?n=1"] {
         assert_eq!(proxy.get(path, &[]).await.0.status, 200);
         let seen = other.one();
-        assert_eq!((seen.path.as_str(), &seen.headers["host"]), (path, &"other.example".parse().unwrap()));
+        assert_eq!(
+            (seen.path.as_str(), &seen.headers["host"]),
+            (path, &"other.example".parse().unwrap())
+        );
     }
-    assert_eq!(proxy.get("/v2/?ns=other.example:80&x=y", &[]).await.0.status, 200);
+    assert_eq!(
+        proxy
+            .get("/v2/?ns=other.example:80&x=y", &[])
+            .await
+            .0
+            .status,
+        200
+    );
     assert_eq!(other.one().path, "/v2/?x=y");
     assert_eq!(proxy.get("/v2/?ns=a/b", &[]).await.0.status, 400);
     let unnamed = format!("/v2/?ns={}", registry.server.address);
-    assert_eq!(proxy.get(&unnamed, &[]).await.0.status, 403, "the dial filter's word");
+    assert_eq!(
+        proxy.get(&unnamed, &[]).await.0.status,
+        403,
+        "the dial filter's word"
+    );
     proxy.grant("https://registry.example:443", "library/busybox", &[]);
-    assert_eq!(proxy.get(&format!("{}?ns=registry.example", blob_path()), &[]).await.1.len(), 1500);
+    assert_eq!(
+        proxy
+            .get(&format!("{}?ns=registry.example", blob_path()), &[])
+            .await
+            .1
+            .len(),
+        1500
+    );
     assert!(registry.take().is_empty());
 }
 
@@ -130,7 +203,9 @@ async fn rules_hold_for_proxied_gets_and_not_for_the_mirror() {
         filter: None,
     };
     let mut setup = Setup::of(&registry);
-    setup.hosts.insert("new.example:5000".into(), new.server.address);
+    setup
+        .hosts
+        .insert("new.example:5000".into(), new.server.address);
     setup.settings.rules = vec![
         rule("private", true, None),
         rule("//old[.]example/.*/blobs/", true, Some("new.example:5000")),
@@ -141,22 +216,51 @@ async fn rules_hold_for_proxied_gets_and_not_for_the_mirror() {
     let length = async |url: String| proxy.get(&url, &[]).await.1.len();
     let passed = HELLO.len();
     assert_eq!(length(at("registry.example", &blob_path())).await, 1500);
-    assert_eq!(length(at("registry.example", &blob_path()) + "?private").await, passed, "the first rule decides");
-    assert_eq!(length(at("registry.example", &blob_path().replace("busybox", "mysql"))).await, passed, "no rule");
+    assert_eq!(
+        length(at("registry.example", &blob_path()) + "?private").await,
+        passed,
+        "the first rule decides"
+    );
+    assert_eq!(
+        length(at(
+            "registry.example",
+            &blob_path().replace("busybox", "mysql")
+        ))
+        .await,
+        passed,
+        "no rule"
+    );
     assert_eq!(registry.take().len(), 2);
-    assert_eq!(length(at("old.example", &blob_path())).await, passed, "redirected, and direct");
+    assert_eq!(
+        length(at("old.example", &blob_path())).await,
+        passed,
+        "redirected, and direct"
+    );
     assert_eq!(new.one().headers["host"], "new.example:5000");
-    let post = proxy.send(request("POST", &at("old.example", &blob_path()), &[])).await;
-    assert_eq!(post.status(), 503, "only GETs are rewritten, and there is no old.example");
+    let post = proxy
+        .send(request("POST", &at("old.example", &blob_path()), &[]))
+        .await;
+    assert_eq!(
+        post.status(),
+        503,
+        "only GETs are rewritten, and there is no old.example"
+    );
     proxy.grant("http://registry.example:80", "library/mysql", &[]);
-    assert_eq!(length(blob_path().replace("busybox", "mysql")).await, 1500, "a mirror goes by digests alone");
+    assert_eq!(
+        length(blob_path().replace("busybox", "mysql")).await,
+        1500,
+        "a mirror goes by digests alone"
+    );
 }
 
 #[tokio::test]
 async fn a_direct_mirror_leaves_the_swarm_alone() {
     let registry = Registry::start(None, hello).await;
     let mut setup = Setup::of(&registry);
-    setup.settings.mirror = MirrorSettings { direct: true, ..setup.settings.mirror };
+    setup.settings.mirror = MirrorSettings {
+        direct: true,
+        ..setup.settings.mirror
+    };
     let proxy = setup.start().await;
     assert_eq!(&proxy.get(&blob_path(), &[]).await.1[..], HELLO);
     assert_eq!((proxy.opened(), registry.take().len()), (0, 1));
@@ -165,11 +269,17 @@ async fn a_direct_mirror_leaves_the_swarm_alone() {
 #[tokio::test]
 async fn a_malformed_digest_is_refused_as_the_specification_says() {
     let (registry, proxy) = mirrored().await;
-    for path in ["/v2/a/blobs/sha256:zz", "http://registry.example/v2/a/blobs/nonsense"] {
+    for path in [
+        "/v2/a/blobs/sha256:zz",
+        "http://registry.example/v2/a/blobs/nonsense",
+    ] {
         let (head, body) = proxy.get(path, &[]).await;
         assert_eq!(
             (head.status, &head.headers["content-type"]),
-            (StatusCode::BAD_REQUEST, &"application/json".parse().unwrap())
+            (
+                StatusCode::BAD_REQUEST,
+                &"application/json".parse().unwrap()
+            )
         );
         let document: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(document["errors"][0]["code"], "DIGEST_INVALID");
@@ -197,10 +307,21 @@ async fn everything_else_passes_untouched() {
         ("GET", "/token?service=a&scope=repository:b:pull".into()),
         ("POST", "/v2/a/blobs/uploads/?mount=x&from=y".into()),
     ] {
-        let answer = proxy.send(request(method, &path, &[("authorization", "Basic eA==")])).await;
-        assert_eq!((answer.status(), answer.headers()["x-from"].to_str().unwrap()), (StatusCode::OK, "registry"));
+        let answer = proxy
+            .send(request(method, &path, &[("authorization", "Basic eA==")]))
+            .await;
+        assert_eq!(
+            (
+                answer.status(),
+                answer.headers()["x-from"].to_str().unwrap()
+            ),
+            (StatusCode::OK, "registry")
+        );
         let seen = registry.one();
-        assert_eq!((seen.method.as_str(), seen.path.as_str()), (method, path.as_str()));
+        assert_eq!(
+            (seen.method.as_str(), seen.path.as_str()),
+            (method, path.as_str())
+        );
         assert_eq!(seen.headers["authorization"], "Basic eA==");
     }
     assert_eq!(proxy.opened(), 0);
@@ -213,14 +334,24 @@ async fn a_push_streams_through() {
         Reply::Say(reply(status, &[("location", "/v2/a/blobs/uploads/1")], b""))
     })
     .await;
-    let proxy = Setup { granted: false, ..Setup::of(&registry) }.start().await;
+    let proxy = Setup {
+        granted: false,
+        ..Setup::of(&registry)
+    }
+    .start()
+    .await;
 
     let (give, mut given) = mpsc::channel::<Bytes>(1);
     let chunks = stream::poll_fn(move |cx| given.poll_recv(cx));
-    let chunks = futures_util::StreamExt::map(chunks, |chunk| Ok::<_, BoxError>(Frame::data(chunk)));
+    let chunks =
+        futures_util::StreamExt::map(chunks, |chunk| Ok::<_, BoxError>(Frame::data(chunk)));
     let body = BodyExt::boxed(StreamBody::new(chunks));
-    let (mut patch, _) =
-        request("PATCH", "/v2/a/blobs/uploads/1", &[("content-type", "application/octet-stream")]).into_parts();
+    let (mut patch, _) = request(
+        "PATCH",
+        "/v2/a/blobs/uploads/1",
+        &[("content-type", "application/octet-stream")],
+    )
+    .into_parts();
     patch.headers.remove("content-length");
     let answer = proxy.send(http::Request::from_parts(patch, body));
     let sending = async {
@@ -241,35 +372,69 @@ async fn a_push_streams_through() {
     let seen = registry.one();
     assert!(seen.body == sent && !seen.headers.contains_key("content-length"));
 
-    let put = request("PUT", "/v2/library/busybox/manifests/latest", &[("content-type", IMAGE)])
-        .map(|_| Full::from(format!("{:60000}", manifest())).map_err(|never| match never {}).boxed());
+    let put = request(
+        "PUT",
+        "/v2/library/busybox/manifests/latest",
+        &[("content-type", IMAGE)],
+    )
+    .map(|_| {
+        Full::from(format!("{:60000}", manifest()))
+            .map_err(|never| match never {})
+            .boxed()
+    });
     assert_eq!(proxy.send(put).await.status(), 201);
     let seen = registry.one();
-    assert_eq!((seen.body.len(), &seen.headers["content-length"]), (60_000, &"60000".parse().unwrap()));
+    assert_eq!(
+        (seen.body.len(), &seen.headers["content-length"]),
+        (60_000, &"60000".parse().unwrap())
+    );
     proxy.get(&blob_path(), &[]).await;
-    assert_eq!(registry.take()[0].method, "HEAD", "what is pushed was not granted");
+    assert_eq!(
+        registry.take()[0].method,
+        "HEAD",
+        "what is pushed was not granted"
+    );
 }
 
 #[tokio::test]
 async fn a_manifest_is_seen_by_the_authorizer_before_the_client_has_it() {
     let registry = Registry::start(None, |seen| {
         let (folder, tag) = seen.path.rsplit_once('/').unwrap();
-        let kind =
-            if tag == "page" { "text/html" } else { "Application/vnd.oci.image.manifest.v1+json; charset=utf-8" };
+        let kind = if tag == "page" {
+            "text/html"
+        } else {
+            "Application/vnd.oci.image.manifest.v1+json; charset=utf-8"
+        };
         let mut headers = vec![("content-type", kind)];
         headers.extend((tag == "packed").then_some(("content-encoding", "gzip")));
-        let status = if tag == "missing" || folder.ends_with("blobs") { 404 } else { 200 };
-        let body = if tag == "huge" { manifest() + &" ".repeat(5_000_000) } else { manifest() };
+        let status = if tag == "missing" || folder.ends_with("blobs") {
+            404
+        } else {
+            200
+        };
+        let body = if tag == "huge" {
+            manifest() + &" ".repeat(5_000_000)
+        } else {
+            manifest()
+        };
         Reply::Say(answer(seen, status, &headers, body.as_bytes()))
     })
     .await;
-    let proxy = Setup { granted: false, ..Setup::of(&registry) }.start().await;
+    let proxy = Setup {
+        granted: false,
+        ..Setup::of(&registry)
+    }
+    .start()
+    .await;
     let blob = blob_path().replace("library/busybox", "a/b");
     for tag in ["missing", "packed", "page", "huge", "latest?token=x"] {
         proxy.get(&format!("/v2/a/b/manifests/{tag}"), &[]).await;
         assert_eq!(proxy.get(&blob, &[]).await.0.status, 404, "{tag}");
     }
     let (head, body) = proxy.get("/v2/a/b/manifests/latest", &[]).await;
-    assert_eq!((head.status, &body[..]), (StatusCode::OK, manifest().as_bytes()));
+    assert_eq!(
+        (head.status, &body[..]),
+        (StatusCode::OK, manifest().as_bytes())
+    );
     assert_eq!(proxy.get(&blob, &[]).await.1.len(), 1500);
 }

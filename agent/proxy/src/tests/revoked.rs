@@ -23,7 +23,12 @@ async fn who_was_revoked_gets_nothing_after_a_minute() {
         _ => Reply::Say(reply(403, &[], b"")),
     })
     .await;
-    let proxy = Setup { granted: false, ..Setup::of(&registry) }.start().await;
+    let proxy = Setup {
+        granted: false,
+        ..Setup::of(&registry)
+    }
+    .start()
+    .await;
     let get = async |who: &str, range: Option<&str>| -> (StatusCode, Bytes) {
         let mut headers = vec![("authorization", who)];
         headers.extend(range.map(|range| ("range", range)));
@@ -31,16 +36,36 @@ async fn who_was_revoked_gets_nothing_after_a_minute() {
         (head.status, body)
     };
 
-    assert_eq!(get("Basic alice", None).await, (StatusCode::OK, blob_bytes().into()));
+    assert_eq!(
+        get("Basic alice", None).await,
+        (StatusCode::OK, blob_bytes().into())
+    );
     revoked.store(true, Ordering::SeqCst);
     pass(MINUTE - Duration::from_secs(1)).await;
-    assert_eq!(get("Basic alice", Some("bytes=0-0")).await.0, StatusCode::PARTIAL_CONTENT, "it was allowed to");
+    assert_eq!(
+        get("Basic alice", Some("bytes=0-0")).await.0,
+        StatusCode::PARTIAL_CONTENT,
+        "it was allowed to"
+    );
     pass(Duration::from_secs(1)).await;
     let opened = proxy.opened();
-    for range in [None, Some("bytes=0-0"), Some("bytes=1499-1499"), Some("bytes=-1"), Some("bytes=7-")] {
-        assert_eq!(get("Basic alice", range).await, (StatusCode::FORBIDDEN, Bytes::new()), "{range:?}");
+    for range in [
+        None,
+        Some("bytes=0-0"),
+        Some("bytes=1499-1499"),
+        Some("bytes=-1"),
+        Some("bytes=7-"),
+    ] {
+        assert_eq!(
+            get("Basic alice", range).await,
+            (StatusCode::FORBIDDEN, Bytes::new()),
+            "{range:?}"
+        );
     }
     assert_eq!(proxy.opened(), opened, "not even begun");
     // Of somebody else it says nothing.
-    assert_eq!(get("Basic carol", None).await, (StatusCode::OK, blob_bytes().into()));
+    assert_eq!(
+        get("Basic carol", None).await,
+        (StatusCode::OK, blob_bytes().into())
+    );
 }

@@ -14,13 +14,19 @@ use super::tunnels::through;
 use crate::wiring;
 
 fn pem(label: &str, der: &[u8]) -> String {
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der))
+    format!(
+        "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
+        STANDARD.encode(der)
+    )
 }
 
 /// A key as `openssl ecparam -genkey` writes it: parameters, then what PKCS #8 has around it taken off.
 fn of_ecparam(pkcs8: &[u8]) -> String {
     // The key begins with its version, 1, in a sequence whose length takes one byte.
-    let version = pkcs8.windows(5).position(|bytes| matches!(bytes, [0x30, _, 2, 1, 1])).unwrap();
+    let version = pkcs8
+        .windows(5)
+        .position(|bytes| matches!(bytes, [0x30, _, 2, 1, 1]))
+        .unwrap();
     let prime256v1 = [6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
     pem("EC PARAMETERS", &prime256v1) + &pem("EC PRIVATE KEY", &pkcs8[version..])
 }
@@ -34,7 +40,8 @@ fn config(dir: &TempDir, certificate: &[u8], key: &[u8]) -> Config {
         path.display().to_string()
     });
     let pair = format!("cert: {cert_file}, key: {key_file}");
-    let text = format!("proxy: {{tls: {{{pair}}}}}\nhijack: {{{pair}, hosts: [registry.example]}}\n");
+    let text =
+        format!("proxy: {{tls: {{{pair}}}}}\nhijack: {{{pair}, hosts: [registry.example]}}\n");
     Config::parse("config.yaml", &text, std::iter::empty()).unwrap()
 }
 
@@ -46,24 +53,45 @@ async fn certificates_and_keys_are_shown_however_they_were_saved() {
     let pkcs8 = ca.pair.key.secret_der();
     let key = pem("PRIVATE KEY", pkcs8);
     let marked = |text: &str| format!("\u{feff}{text}").into_bytes();
-    let utf16 = |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    let utf16 = |text: &str| {
+        format!("\u{feff}{text}")
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect::<Vec<_>>()
+    };
     let one_file = format!("{certificate}{key}").into_bytes();
     for (how, certificate, key) in [
         ("with a mark", marked(&certificate), marked(&key)),
         ("as UTF-16", utf16(&certificate), utf16(&key)),
         ("in one file", one_file.clone(), one_file),
-        ("by openssl ecparam", certificate.clone().into_bytes(), of_ecparam(pkcs8).into_bytes()),
+        (
+            "by openssl ecparam",
+            certificate.clone().into_bytes(),
+            of_ecparam(pkcs8).into_bytes(),
+        ),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let wired = wiring::proxy(&config(&dir, &certificate, &key)).unwrap();
         let shown = |certificate: &CertificateDer<'_>| *certificate == ca.pair.chain[0];
-        assert!(wired.tls.as_ref().is_some_and(|pair| shown(&pair.chain[0])), "{how}");
+        assert!(
+            wired.tls.as_ref().is_some_and(|pair| shown(&pair.chain[0])),
+            "{how}"
+        );
 
         let mut setup = Setup::of(&registry);
         setup.settings.hijack = wired.hijack.clone();
         let proxy = setup.start().await;
-        let inside = through(&proxy, "registry.example:443", "registry.example", &ca.pair.chain[0]).await;
-        assert!(inside.is_ok_and(|stream| !shown(&stream.get_ref().1.peer_certificates().unwrap()[0])), "{how}");
+        let inside = through(
+            &proxy,
+            "registry.example:443",
+            "registry.example",
+            &ca.pair.chain[0],
+        )
+        .await;
+        assert!(
+            inside.is_ok_and(|stream| !shown(&stream.get_ref().1.peer_certificates().unwrap()[0])),
+            "{how}"
+        );
 
         let mut setup = Setup::of(&registry);
         setup.settings.tls = wired.tls;

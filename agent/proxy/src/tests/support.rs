@@ -106,7 +106,11 @@ pub(super) const HELLO: &[u8] = b"from the registry";
 pub(super) fn hello(seen: &Seen) -> Reply {
     let bytes = answer(seen, 200, &[("x-from", "registry")], HELLO);
     match seen.header(LATE) {
-        Some(_) => Reply::Dribble { step: bytes.len() - 1, bytes, pause: Duration::from_secs(1) },
+        Some(_) => Reply::Dribble {
+            step: bytes.len() - 1,
+            bytes,
+            pause: Duration::from_secs(1),
+        },
         None => Reply::Say(bytes),
     }
 }
@@ -121,19 +125,38 @@ pub(super) fn answer(seen: &Seen, status: u16, headers: &[(&str, &str)], body: &
 }
 
 impl Registry {
-    pub(super) async fn start(tls: Option<&Pair>, answer: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
+    pub(super) async fn start(
+        tls: Option<&Pair>,
+        answer: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
+    ) -> Self {
         let acceptor = tls.cloned().map(|Pair { chain, key }| {
             let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-            let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-            TlsAcceptor::from(Arc::new(config.with_no_client_auth().with_single_cert(chain, key).unwrap()))
+            let config = ServerConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()
+                .unwrap();
+            TlsAcceptor::from(Arc::new(
+                config
+                    .with_no_client_auth()
+                    .with_single_cert(chain, key)
+                    .unwrap(),
+            ))
         });
-        Self { server: Origin::start_at("127.0.0.1:0", acceptor, answer).await, told: AtomicUsize::new(0) }
+        Self {
+            server: Origin::start_at("127.0.0.1:0", acceptor, answer).await,
+            told: AtomicUsize::new(0),
+        }
     }
 
     pub(super) fn take(&self) -> Vec<Seen> {
         let seen = self.server.seen();
         let told = self.told.swap(seen.len(), Ordering::SeqCst);
-        seen.into_iter().skip(told).map(|seen| Seen { path: path(&seen.path), ..seen }).collect()
+        seen.into_iter()
+            .skip(told)
+            .map(|seen| Seen {
+                path: path(&seen.path),
+                ..seen
+            })
+            .collect()
     }
 
     /// The one request that came.
@@ -146,7 +169,9 @@ impl Registry {
 
 /// A request that comes by way of a proxy has its whole URL in its first line.
 fn path(asked: &str) -> String {
-    let path = asked.strip_prefix("http://").and_then(|rest| Some(&rest[rest.find('/')?..]));
+    let path = asked
+        .strip_prefix("http://")
+        .and_then(|rest| Some(&rest[rest.find('/')?..]));
     path.unwrap_or(asked).to_owned()
 }
 
@@ -174,18 +199,24 @@ async fn lead(mut near: TcpStream, hosts: Arc<BTreeMap<String, SocketAddr>>) -> 
     } else {
         far.write_all(&head).await.ok()?;
     }
-    tokio::io::copy_bidirectional(&mut near, &mut far).await.ok()?;
+    tokio::io::copy_bidirectional(&mut near, &mut far)
+        .await
+        .ok()?;
     Some(())
 }
 
 /// One exchange over a fresh connection.
-pub(super) async fn exchange<I, B>(io: I, request: Request<B>) -> Result<Response<Incoming>, io::Error>
+pub(super) async fn exchange<I, B>(
+    io: I,
+    request: Request<B>,
+) -> Result<Response<Incoming>, io::Error>
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(io))
+        .await
+        .map_err(io::Error::other)?;
     tokio::spawn(connection);
     sender.send_request(request).await.map_err(io::Error::other)
 }
@@ -224,15 +255,30 @@ impl TestCa {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         let chain = vec![params.self_signed(&key).unwrap().into()];
-        let pair = Pair { chain, key: key.serialize_der().try_into().unwrap() };
-        Self { pair, issuer: Issuer::new(params, key) }
+        let pair = Pair {
+            chain,
+            key: key.serialize_der().try_into().unwrap(),
+        };
+        Self {
+            pair,
+            issuer: Issuer::new(params, key),
+        }
     }
 
     pub(super) fn certificate(&self, hosts: &[&str]) -> Pair {
         let key = KeyPair::generate().unwrap();
-        let params = CertificateParams::new(hosts.iter().map(|&host| host.to_owned()).collect::<Vec<_>>()).unwrap();
+        let params = CertificateParams::new(
+            hosts
+                .iter()
+                .map(|&host| host.to_owned())
+                .collect::<Vec<_>>(),
+        )
+        .unwrap();
         let chain = vec![params.signed_by(&key, &self.issuer).unwrap().into()];
-        Pair { chain, key: key.serialize_der().try_into().unwrap() }
+        Pair {
+            chain,
+            key: key.serialize_der().try_into().unwrap(),
+        }
     }
 }
 
@@ -270,18 +316,24 @@ impl TestBlobs {
     fn begin(&self, request: &BlobRequest) -> Result<BlobStream, PullError> {
         self.opened.fetch_add(1, Ordering::Relaxed);
         if let Swarm::Images(images, gone) = &self.swarm {
-            let image = images.get(request.task.digest()).filter(|_| !gone.load(Ordering::Relaxed));
+            let image = images
+                .get(request.task.digest())
+                .filter(|_| !gone.load(Ordering::Relaxed));
             return Ok(stream::iter([Ok(image.ok_or(PullError::Stopping)?.clone())]).boxed());
         }
         assert_eq!(request.length, BLOB_LENGTH);
-        let bytes = Bytes::from(blob_bytes()).slice(request.range.start as usize..request.range.end as usize);
+        let bytes = Bytes::from(blob_bytes())
+            .slice(request.range.start as usize..request.range.end as usize);
         let items = match &self.swarm {
             Swarm::FailsToOpen | Swarm::Images(..) => return Err(PullError::Stopping),
             Swarm::Waits(given) => {
                 let mut given = given.lock().unwrap().take().unwrap();
                 return Ok(stream::poll_fn(move |cx| given.poll_recv(cx)).boxed());
             }
-            Swarm::Gives => bytes.chunks(400).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect(),
+            Swarm::Gives => bytes
+                .chunks(400)
+                .map(|chunk| Ok(Bytes::copy_from_slice(chunk)))
+                .collect(),
             Swarm::FailsAtFirst => vec![Err(PullError::Stopping)],
             Swarm::EndsAtFirst => Vec::new(),
             Swarm::IsWrong => vec![Err(PullError::Poisoned)],
@@ -291,11 +343,17 @@ impl TestBlobs {
 }
 
 impl Blobs for TestBlobs {
-    fn open(self: Arc<Self>, request: BlobRequest) -> BoxFuture<'static, Result<BlobStream, PullError>> {
+    fn open(
+        self: Arc<Self>,
+        request: BlobRequest,
+    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
         future::ready(self.begin(&request)).boxed()
     }
 
-    fn open_file(self: Arc<Self>, request: BlobRequest) -> BoxFuture<'static, Result<BlobStream, PullError>> {
+    fn open_file(
+        self: Arc<Self>,
+        request: BlobRequest,
+    ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
         self.open(request)
     }
 
@@ -335,7 +393,8 @@ pub(super) struct Setup {
 impl Setup {
     /// A mirror of `registry`, known as `registry.example`, without TLS or rules.
     pub(super) fn of(registry: &Registry) -> Self {
-        let hosts = [80, 443].map(|port| (format!("registry.example:{port}"), registry.server.address));
+        let hosts =
+            [80, 443].map(|port| (format!("registry.example:{port}"), registry.server.address));
         Self {
             listen: "127.0.0.1:0",
             settings: mirror_of("http://registry.example".into()),
@@ -359,22 +418,43 @@ impl Setup {
         let proxies = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let variable = format!("http://{}", proxies.local_addr().unwrap());
         let proxied = Proxies::read(|name| (name == "all_proxy").then(|| variable.clone()), &[]);
-        let outside = Arc::new(AbortOnDropHandle::new(tokio::spawn(outside(proxies, self.hosts))));
+        let outside = Arc::new(AbortOnDropHandle::new(tokio::spawn(outside(
+            proxies, self.hosts,
+        ))));
         let (upstream, metrics) = testing::upstream_through(proxied, &self.policies);
 
         let listener = TcpListener::bind(self.listen).await.unwrap();
         let address = ([127, 0, 0, 1], listener.local_addr().unwrap().port()).into();
-        let blobs = Arc::new(TestBlobs { swarm: self.swarm, opened: AtomicUsize::new(0) });
+        let blobs = Arc::new(TestBlobs {
+            swarm: self.swarm,
+            opened: AtomicUsize::new(0),
+        });
         let proxy = Proxy::new(&self.settings, upstream, blobs.clone(), metrics.clone()).unwrap();
         let proxy = Arc::new(match self.tags {
             Some((ttls, homes)) => proxy.with_tags(ttls, homes),
             None => proxy,
         });
         let stop = CancellationToken::new();
-        let task = Some(tokio::spawn(proxy.clone().serve(listener, Port::Proxy, stop.clone())));
-        let running = Running { address, proxy, metrics, blobs, stop, task, outside };
+        let task = Some(tokio::spawn(proxy.clone().serve(
+            listener,
+            Port::Proxy,
+            stop.clone(),
+        )));
+        let running = Running {
+            address,
+            proxy,
+            metrics,
+            blobs,
+            stop,
+            task,
+            outside,
+        };
         if self.granted {
-            for registry in ["http://registry.example:80", "https://registry.example:443", "https://a.example:443"] {
+            for registry in [
+                "http://registry.example:80",
+                "https://registry.example:443",
+                "https://a.example:443",
+            ] {
                 running.grant(registry, "library/busybox", &[]);
             }
         }
@@ -392,19 +472,41 @@ pub(super) async fn mirrored() -> (Registry, Running) {
 impl Running {
     /// Has the registry give a client a manifest that lists the blob.
     pub(super) fn grant(&self, registry: &str, repository: &str, client: &[(&str, &str)]) {
-        let repository = Repository { registry: registry.to_owned(), name: repository.to_owned() };
+        let repository = Repository {
+            registry: registry.to_owned(),
+            name: repository.to_owned(),
+        };
         let client = testing::origin("http://client/", client).headers;
-        self.proxy.authorizer.saw_manifest(&repository, &client, IMAGE, manifest().as_bytes());
+        self.proxy
+            .authorizer
+            .saw_manifest(&repository, &client, IMAGE, manifest().as_bytes());
     }
 
     /// The same proxy at a port of its own, which is the mirror of one registry.
     pub(super) async fn mirror_of(&self, remote: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let serving = self.proxy.clone().serve(listener, Port::Mirror(remote.parse().unwrap()), self.stop.clone());
-        let (proxy, metrics, blobs) = (self.proxy.clone(), self.metrics.clone(), self.blobs.clone());
-        let (stop, task, outside) = (self.stop.clone(), Some(tokio::spawn(serving)), self.outside.clone());
-        Self { address, proxy, metrics, blobs, stop, task, outside }
+        let serving = self.proxy.clone().serve(
+            listener,
+            Port::Mirror(remote.parse().unwrap()),
+            self.stop.clone(),
+        );
+        let (proxy, metrics, blobs) =
+            (self.proxy.clone(), self.metrics.clone(), self.blobs.clone());
+        let (stop, task, outside) = (
+            self.stop.clone(),
+            Some(tokio::spawn(serving)),
+            self.outside.clone(),
+        );
+        Self {
+            address,
+            proxy,
+            metrics,
+            blobs,
+            stop,
+            task,
+            outside,
+        }
     }
 
     pub(super) async fn dial(&self) -> TcpStream {
@@ -412,25 +514,51 @@ impl Running {
     }
 
     /// Sends one request over a connection of its own.
-    pub(super) async fn send(&self, request: Request<BoxBody<Bytes, BoxError>>) -> Response<Incoming> {
-        timeout(PATIENCE, exchange(self.dial().await, request)).await.unwrap().unwrap()
+    pub(super) async fn send(
+        &self,
+        request: Request<BoxBody<Bytes, BoxError>>,
+    ) -> Response<Incoming> {
+        timeout(PATIENCE, exchange(self.dial().await, request))
+            .await
+            .unwrap()
+            .unwrap()
     }
 
     /// A GET with headers, its answer and the answer's body.
-    pub(super) async fn get(&self, uri: &str, headers: &[(&str, &str)]) -> (http::response::Parts, Bytes) {
+    pub(super) async fn get(
+        &self,
+        uri: &str,
+        headers: &[(&str, &str)],
+    ) -> (http::response::Parts, Bytes) {
         let (head, body) = self.send(request("GET", uri, headers)).await.into_parts();
-        (head, timeout(PATIENCE, body.collect()).await.unwrap().unwrap().to_bytes())
+        (
+            head,
+            timeout(PATIENCE, body.collect())
+                .await
+                .unwrap()
+                .unwrap()
+                .to_bytes(),
+        )
     }
 
     /// Opens a tunnel; gives the connection and the status of the answer.
     pub(super) async fn connect(&self, to: &str) -> (TcpStream, u16) {
         let mut stream = self.dial().await;
-        stream.write_all(format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes()).await.unwrap();
+        stream
+            .write_all(format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n\r\n").as_bytes())
+            .await
+            .unwrap();
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
             head.push(timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap());
         }
-        let status = std::str::from_utf8(&head).unwrap().split(' ').nth(1).unwrap().parse().unwrap();
+        let status = std::str::from_utf8(&head)
+            .unwrap()
+            .split(' ')
+            .nth(1)
+            .unwrap()
+            .parse()
+            .unwrap();
         (stream, status)
     }
 
@@ -439,7 +567,11 @@ impl Running {
     }
 }
 
-pub(super) fn request(method: &str, uri: &str, headers: &[(&str, &str)]) -> Request<BoxBody<Bytes, BoxError>> {
+pub(super) fn request(
+    method: &str,
+    uri: &str,
+    headers: &[(&str, &str)],
+) -> Request<BoxBody<Bytes, BoxError>> {
     let mut request = Request::builder().method(method).uri(uri);
     if !headers.iter().any(|(name, _)| *name == "host") {
         request = request.header(HOST, "localhost");
@@ -447,5 +579,7 @@ pub(super) fn request(method: &str, uri: &str, headers: &[(&str, &str)]) -> Requ
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    request.body(Empty::new().map_err(|never| match never {}).boxed()).unwrap()
+    request
+        .body(Empty::new().map_err(|never| match never {}).boxed())
+        .unwrap()
 }

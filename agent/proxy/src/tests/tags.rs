@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_config::WhenRegistryDown;
-use darter_swarm::tags::{Accepts, ManifestType, Meaning, TTL_MAX, TagAnswer, TagId, TagNews, Tags as HeldTags};
+use darter_swarm::tags::{
+    Accepts, ManifestType, Meaning, TTL_MAX, TagAnswer, TagId, TagNews, Tags as HeldTags,
+};
 use darter_testing::{Origin, Reply, Seen, reply};
 use darter_tracker::{Digest, NodeId};
 use darter_upstream::RegistryPolicy;
@@ -56,8 +58,24 @@ impl Behaviour {
         }
         match seen.header("authorization") {
             Some("Basic alice" | "Basic carol") => {}
-            Some(_) => return Reply::Say(reply(403, &[], if seen.method == "HEAD" { b"" } else { b"not you" })),
-            None => return Reply::Say(reply(401, &[("www-authenticate", "Basic realm=\"r\"")], b"")),
+            Some(_) => {
+                return Reply::Say(reply(
+                    403,
+                    &[],
+                    if seen.method == "HEAD" {
+                        b""
+                    } else {
+                        b"not you"
+                    },
+                ));
+            }
+            None => {
+                return Reply::Say(reply(
+                    401,
+                    &[("www-authenticate", "Basic realm=\"r\"")],
+                    b"",
+                ));
+            }
         }
         let image = self.image.load(Ordering::SeqCst) as u8;
         match seen.method.as_str() {
@@ -71,14 +89,28 @@ impl Behaviour {
             _ => {}
         }
         // The registry keeps what the tag has meant before.
-        let by_digest = (0..=image).find(|image| path == format!("/v2/a/b/manifests/{}", digest(*image)));
+        let by_digest =
+            (0..=image).find(|image| path == format!("/v2/a/b/manifests/{}", digest(*image)));
         let Some(number) = by_digest.or_else(|| (path == TAG).then_some(image)) else {
             return Reply::Say(reply(404, &[], b""));
         };
-        let named = if self.wrong.load(Ordering::SeqCst) { digest(99) } else { digest(number) }.to_string();
+        let named = if self.wrong.load(Ordering::SeqCst) {
+            digest(99)
+        } else {
+            digest(number)
+        }
+        .to_string();
         let (bytes, length) = (manifest(number), manifest(number).len().to_string());
-        let headers = [("content-type", IMAGE), ("docker-content-digest", &named), ("content-length", &length)];
-        Reply::Say(reply(200, &headers, if seen.method == "HEAD" { b"" } else { &bytes }))
+        let headers = [
+            ("content-type", IMAGE),
+            ("docker-content-digest", &named),
+            ("content-length", &length),
+        ];
+        Reply::Say(reply(
+            200,
+            &headers,
+            if seen.method == "HEAD" { b"" } else { &bytes },
+        ))
     }
 }
 
@@ -100,10 +132,20 @@ fn now() -> std::time::Instant {
 }
 
 impl TagHomes for Way {
-    fn ask(&self, tag: TagId, accepts: Accepts, fresh: Duration) -> BoxFuture<'_, Option<(Meaning, Duration)>> {
+    fn ask(
+        &self,
+        tag: TagId,
+        accepts: Accepts,
+        fresh: Duration,
+    ) -> BoxFuture<'_, Option<(Meaning, Duration)>> {
         async move {
             while !self.home.deaf.load(Ordering::SeqCst) {
-                let answer = self.home.tags.lock().unwrap().ask(self.agent, tag, accepts, fresh, now());
+                let answer =
+                    self.home
+                        .tags
+                        .lock()
+                        .unwrap()
+                        .ask(self.agent, tag, accepts, fresh, now());
                 match answer {
                     TagAnswer::Means { meaning, age } => return Some((meaning, age)),
                     TagAnswer::Ask => return None,
@@ -117,7 +159,11 @@ impl TagHomes for Way {
 
     fn tell(&self, tag: TagId, news: TagNews) -> BoxFuture<'_, ()> {
         if !self.home.deaf.load(Ordering::SeqCst) {
-            self.home.tags.lock().unwrap().tell(self.agent, tag, news, now());
+            self.home
+                .tags
+                .lock()
+                .unwrap()
+                .tell(self.agent, tag, news, now());
         }
         std::future::ready(()).boxed()
     }
@@ -128,11 +174,16 @@ type Answer = (StatusCode, HeaderMap, Bytes);
 impl Running {
     async fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
         let (head, body) = self.send(request(method, path, headers)).await.into_parts();
-        (head.status, head.headers, body.collect().await.unwrap().to_bytes())
+        (
+            head.status,
+            head.headers,
+            body.collect().await.unwrap().to_bytes(),
+        )
     }
 
     async fn get_tag(&self, who: &str) -> Answer {
-        self.ask("GET", TAG, &[("authorization", who), ("accept", IMAGE)]).await
+        self.ask("GET", TAG, &[("authorization", who), ("accept", IMAGE)])
+            .await
     }
 
     /// The image that a client is given.
@@ -160,10 +211,18 @@ impl Cluster {
         let home = Arc::new(Home::default());
         let mut agents = Vec::new();
         for number in 1..=count {
-            let way = Way { agent: NodeId::from_bytes([number; 16]), home: home.clone() };
-            let images = (0..10).map(|number| (digest(number), manifest(number))).collect();
+            let way = Way {
+                agent: NodeId::from_bytes([number; 16]),
+                home: home.clone(),
+            };
+            let images = (0..10)
+                .map(|number| (digest(number), manifest(number)))
+                .collect();
             let setup = Setup {
-                settings: Settings { when_registry_down: policy, ..mirror_of(registry.server.url("")) },
+                settings: Settings {
+                    when_registry_down: policy,
+                    ..mirror_of(registry.server.url(""))
+                },
                 policies: vec![("127.0.0.1", RegistryPolicy::default())],
                 swarm: Swarm::Images(images, AtomicBool::new(false)),
                 tags: Some((ttls(&registry.server), Arc::new(way))),
@@ -171,17 +230,28 @@ impl Cluster {
             };
             agents.push(setup.start().await);
         }
-        Self { behaviour, registry, home, agents }
+        Self {
+            behaviour,
+            registry,
+            home,
+            agents,
+        }
     }
 
     async fn of(count: u8, policy: WhenRegistryDown) -> Self {
-        Self::start(count, policy, |_| TagTtls { default: TTL, registries: Vec::new() }).await
+        Self::start(count, policy, |_| TagTtls {
+            default: TTL,
+            registries: Vec::new(),
+        })
+        .await
     }
 
     /// How often the registry was asked for the tag, and for manifests by digest.
     fn asked(&self) -> (usize, usize) {
         let seen = self.registry.server.seen();
-        let reads = seen.iter().filter(|seen| matches!(seen.method.as_str(), "GET" | "HEAD"));
+        let reads = seen
+            .iter()
+            .filter(|seen| matches!(seen.method.as_str(), "GET" | "HEAD"));
         let (tags, others): (Vec<_>, Vec<_>) = reads.partition(|seen| seen.path == TAG);
         (tags.len(), others.len())
     }
@@ -202,7 +272,9 @@ async fn without_a_ttl_every_tag_is_asked_for() {
 #[tokio::test]
 async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
     let cluster = Cluster::start(2, WhenRegistryDown::Seen, |_| TagTtls::default()).await;
-    let [first, second] = &cluster.agents[..] else { unreachable!() };
+    let [first, second] = &cluster.agents[..] else {
+        unreachable!()
+    };
     first.gets("Basic alice", 0).await;
     second.gets("Basic carol", 0).await;
     cluster.behaviour.image.store(1, Ordering::SeqCst);
@@ -212,25 +284,50 @@ async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
     // Of what two agents were told the younger counts.
     first.gets("Basic alice", 1).await;
     second.gets("Basic carol", 1).await;
-    for (agent, who) in [(first, "Basic carol"), (second, "Basic alice"), (first, "Basic bob")] {
-        assert_eq!(agent.get_tag(who).await.0, StatusCode::SERVICE_UNAVAILABLE, "{who} was not let in there");
+    for (agent, who) in [
+        (first, "Basic carol"),
+        (second, "Basic alice"),
+        (first, "Basic bob"),
+    ] {
+        assert_eq!(
+            agent.get_tag(who).await.0,
+            StatusCode::SERVICE_UNAVAILABLE,
+            "{who} was not let in there"
+        );
     }
-    let anew = [("authorization", "Basic alice"), ("accept", IMAGE), ("cache-control", "max-age=0, no-cache")];
-    assert_eq!(first.ask("GET", TAG, &anew).await.0, StatusCode::SERVICE_UNAVAILABLE);
+    let anew = [
+        ("authorization", "Basic alice"),
+        ("accept", IMAGE),
+        ("cache-control", "max-age=0, no-cache"),
+    ];
+    assert_eq!(
+        first.ask("GET", TAG, &anew).await.0,
+        StatusCode::SERVICE_UNAVAILABLE
+    );
     // Until a day after.
     pass(TTL_MAX).await;
-    assert_eq!(first.get_tag("Basic alice").await.0, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(
+        first.get_tag("Basic alice").await.0,
+        StatusCode::SERVICE_UNAVAILABLE
+    );
 }
 
 #[tokio::test]
 async fn who_wants_to_know_anew_has_the_registry_asked_for_all() {
     let cluster = Cluster::of(2, WhenRegistryDown::Seen).await;
-    let anew = [("authorization", "Basic alice"), ("accept", IMAGE), ("cache-control", "no-cache")];
+    let anew = [
+        ("authorization", "Basic alice"),
+        ("accept", IMAGE),
+        ("cache-control", "no-cache"),
+    ];
     cluster.agents[0].gets("Basic alice", 0).await;
     cluster.behaviour.image.store(1, Ordering::SeqCst);
     cluster.agents[1].gets("Basic alice", 0).await;
     pass(SECOND).await;
-    assert_eq!(cluster.agents[1].ask("GET", TAG, &anew).await.2, manifest(1));
+    assert_eq!(
+        cluster.agents[1].ask("GET", TAG, &anew).await.2,
+        manifest(1)
+    );
     for agent in &cluster.agents {
         agent.gets("Basic alice", 1).await;
     }
@@ -238,8 +335,20 @@ async fn who_wants_to_know_anew_has_the_registry_asked_for_all() {
     cluster.behaviour.image.store(2, Ordering::SeqCst);
     cluster.agents[1].gets("Basic alice", 1).await;
     let address = cluster.registry.server.address;
-    for (image, is_tag) in [("a/b:latest", true), ("a/b", false), ("a/b@latest", false), ("A:latest", false)] {
-        assert_eq!(cluster.agents[0].proxy.forget_tag(&format!("{address}/{image}")).await, is_tag, "{image}");
+    for (image, is_tag) in [
+        ("a/b:latest", true),
+        ("a/b", false),
+        ("a/b@latest", false),
+        ("A:latest", false),
+    ] {
+        assert_eq!(
+            cluster.agents[0]
+                .proxy
+                .forget_tag(&format!("{address}/{image}"))
+                .await,
+            is_tag,
+            "{image}"
+        );
     }
     for agent in &cluster.agents {
         agent.gets("Basic alice", 2).await;
@@ -257,7 +366,13 @@ async fn a_cluster_asks_once_and_each_agent_whether_its_client_may() {
     // The first agent's client was told by the registry itself; the other two were asked about.
     assert_eq!(cluster.asked(), (1, 2));
     // What a HEAD is told is the same, and begins no pull.
-    let pulls = || cluster.agents.iter().map(|agent| agent.opened()).sum::<usize>();
+    let pulls = || {
+        cluster
+            .agents
+            .iter()
+            .map(|agent| agent.opened())
+            .sum::<usize>()
+    };
     let before = pulls();
     let headers = [("authorization", "Basic alice"), ("accept", IMAGE)];
     for agent in &cluster.agents {
@@ -270,9 +385,22 @@ async fn a_cluster_asks_once_and_each_agent_whether_its_client_may() {
     assert_eq!((cluster.asked(), pulls()), ((1, 2), before));
     // Conditions are the registry's business, and so is what stands behind a query.
     let conditional = [&headers[..], &[("if-none-match", "\"x\"")]].concat();
-    assert_eq!(cluster.agents[0].ask("GET", TAG, &conditional).await.0, StatusCode::OK);
-    assert_eq!(cluster.agents[0].ask("GET", &format!("{TAG}?a=b"), &headers).await.0, StatusCode::OK);
-    assert_eq!(cluster.asked(), (2, 3), "of which the one with a query is counted with the others");
+    assert_eq!(
+        cluster.agents[0].ask("GET", TAG, &conditional).await.0,
+        StatusCode::OK
+    );
+    assert_eq!(
+        cluster.agents[0]
+            .ask("GET", &format!("{TAG}?a=b"), &headers)
+            .await
+            .0,
+        StatusCode::OK
+    );
+    assert_eq!(
+        cluster.asked(),
+        (2, 3),
+        "of which the one with a query is counted with the others"
+    );
 }
 
 #[tokio::test]
@@ -297,7 +425,10 @@ async fn who_may_not_read_it_gets_the_registrys_refusal() {
     for agent in &cluster.agents {
         let opened = agent.opened();
         let (status, _, body) = agent.get_tag("Basic bob").await;
-        assert_eq!((status, &body[..]), (StatusCode::FORBIDDEN, &b"not you"[..]));
+        assert_eq!(
+            (status, &body[..]),
+            (StatusCode::FORBIDDEN, &b"not you"[..])
+        );
         for method in ["GET", "HEAD"] {
             let (status, headers, body) = agent.ask(method, TAG, &[("accept", IMAGE)]).await;
             assert_eq!((status, body), (StatusCode::UNAUTHORIZED, Bytes::new()));
@@ -308,8 +439,17 @@ async fn who_may_not_read_it_gets_the_registrys_refusal() {
     }
     // Where they come first they get it as well, and it keeps nobody else from asking.
     let cluster = Cluster::of(1, WhenRegistryDown::Seen).await;
-    assert_eq!(cluster.agents[0].get_tag("Basic bob").await.0, StatusCode::FORBIDDEN);
-    assert_eq!(cluster.agents[0].ask("GET", TAG, &[("accept", IMAGE)]).await.0, StatusCode::UNAUTHORIZED);
+    assert_eq!(
+        cluster.agents[0].get_tag("Basic bob").await.0,
+        StatusCode::FORBIDDEN
+    );
+    assert_eq!(
+        cluster.agents[0]
+            .ask("GET", TAG, &[("accept", IMAGE)])
+            .await
+            .0,
+        StatusCode::UNAUTHORIZED
+    );
     cluster.agents[0].gets("Basic alice", 0).await;
 }
 
@@ -342,11 +482,20 @@ async fn who_accepts_something_else_gets_an_answer_of_his_own() {
         ("\"*/*\"", true),
     ] {
         let headers = [("authorization", "Basic alice"), ("accept", accept)];
-        assert_eq!(cluster.agents[0].ask("GET", TAG, &headers).await.2, manifest(0));
+        assert_eq!(
+            cluster.agents[0].ask("GET", TAG, &headers).await.2,
+            manifest(0)
+        );
         asked += usize::from(is_new);
         assert_eq!(cluster.asked().0, asked, "{accept}");
     }
-    assert_eq!(cluster.agents[0].ask("GET", TAG, &[("authorization", "Basic alice")]).await.2, manifest(0));
+    assert_eq!(
+        cluster.agents[0]
+            .ask("GET", TAG, &[("authorization", "Basic alice")])
+            .await
+            .2,
+        manifest(0)
+    );
     assert_eq!(cluster.asked().0, asked + 1);
 }
 
@@ -358,7 +507,9 @@ async fn a_push_through_any_agent_is_seen_at_once() {
         for agent in &cluster.agents {
             agent.gets("Basic alice", number).await;
         }
-        let (status, _, _) = cluster.agents[0].ask(method, TAG, &[("authorization", "Basic alice")]).await;
+        let (status, _, _) = cluster.agents[0]
+            .ask(method, TAG, &[("authorization", "Basic alice")])
+            .await;
         assert_eq!(status, StatusCode::CREATED);
         for agent in &cluster.agents {
             agent.gets("Basic alice", number + 1).await;
@@ -367,7 +518,9 @@ async fn a_push_through_any_agent_is_seen_at_once() {
     // Of another tag it says nothing.
     let asked = cluster.asked().0;
     let other = "/v2/a/b/manifests/other";
-    cluster.agents[0].ask("PUT", other, &[("authorization", "Basic bob")]).await;
+    cluster.agents[0]
+        .ask("PUT", other, &[("authorization", "Basic bob")])
+        .await;
     cluster.agents[0].gets("Basic alice", 2).await;
     assert_eq!(cluster.asked().0, asked);
 }
@@ -392,10 +545,17 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
             pass(Duration::from_secs(60)).await;
             for (who, may) in [("Basic alice", alice), ("Basic bob", bob)] {
                 for deaf in [false, true] {
-                    cluster.home.deaf.store(deaf && !knows_home, Ordering::SeqCst);
+                    cluster
+                        .home
+                        .deaf
+                        .store(deaf && !knows_home, Ordering::SeqCst);
                     let (status, headers, body) = agent.get_tag(who).await;
                     if may {
-                        assert_eq!((status, body), (StatusCode::OK, manifest(0)), "{policy:?} {who} {knows_home}");
+                        assert_eq!(
+                            (status, body),
+                            (StatusCode::OK, manifest(0)),
+                            "{policy:?} {who} {knows_home}"
+                        );
                         let asked = [("authorization", who), ("accept", IMAGE)];
                         let (status, described, _) = agent.ask("HEAD", TAG, &asked).await;
                         assert_eq!(status, StatusCode::OK);
@@ -403,15 +563,28 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
                             assert_eq!(described[name], headers[name]);
                         }
                     } else {
-                        assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{policy:?} {who} {knows_home}");
+                        assert_eq!(
+                            status,
+                            StatusCode::SERVICE_UNAVAILABLE,
+                            "{policy:?} {who} {knows_home}"
+                        );
                     }
                 }
             }
             // Not for longer than a day, and nothing that was never asked for.
             cluster.home.deaf.store(false, Ordering::SeqCst);
             pass(TTL_MAX - Duration::from_secs(60)).await;
-            assert_eq!(agent.get_tag("Basic alice").await.0, StatusCode::SERVICE_UNAVAILABLE);
-            let other = agent.ask("GET", "/v2/a/b/manifests/other", &[("authorization", "Basic alice")]).await;
+            assert_eq!(
+                agent.get_tag("Basic alice").await.0,
+                StatusCode::SERVICE_UNAVAILABLE
+            );
+            let other = agent
+                .ask(
+                    "GET",
+                    "/v2/a/b/manifests/other",
+                    &[("authorization", "Basic alice")],
+                )
+                .await;
             assert_eq!(other.0, StatusCode::SERVICE_UNAVAILABLE);
         }
     }
@@ -422,7 +595,9 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
 async fn where_an_answer_is_of_no_use_the_registry_answers() {
     let cluster = Cluster::of(1, WhenRegistryDown::Seen).await;
     let agent = &cluster.agents[0];
-    let Swarm::Images(_, gone) = &agent.blobs.swarm else { unreachable!() };
+    let Swarm::Images(_, gone) = &agent.blobs.swarm else {
+        unreachable!()
+    };
     gone.store(true, Ordering::SeqCst);
     agent.gets("Basic alice", 0).await;
     assert_eq!(cluster.asked(), (2, 0));
@@ -434,20 +609,58 @@ async fn where_an_answer_is_of_no_use_the_registry_answers() {
     let length = manifest(0).len() as u64;
     let media_type = ManifestType::OciImage;
     for meaning in [
-        Meaning { digest: digest(5), media_type, length: manifest(5).len() as u64 },
-        Meaning { digest: digest(0), media_type, length: length + 1 },
+        Meaning {
+            digest: digest(5),
+            media_type,
+            length: manifest(5).len() as u64,
+        },
+        Meaning {
+            digest: digest(0),
+            media_type,
+            length: length + 1,
+        },
     ] {
         pass(SECOND).await;
-        let liar = Way { agent: NodeId::from_bytes([66; 16]), home: cluster.home.clone() };
-        liar.tell(tag, TagNews::Means { accepts, meaning, age: Duration::ZERO }).await;
-        assert_eq!(liar.ask(tag, accepts, TTL).await.unwrap().0, meaning, "it is believed so far");
+        let liar = Way {
+            agent: NodeId::from_bytes([66; 16]),
+            home: cluster.home.clone(),
+        };
+        liar.tell(
+            tag,
+            TagNews::Means {
+                accepts,
+                meaning,
+                age: Duration::ZERO,
+            },
+        )
+        .await;
+        assert_eq!(
+            liar.ask(tag, accepts, TTL).await.unwrap().0,
+            meaning,
+            "it is believed so far"
+        );
         agent.gets("Basic alice", 0).await;
     }
     // What kind of manifest it is a member may say, and it counts for nothing.
     pass(SECOND).await;
-    let liar = Way { agent: NodeId::from_bytes([66; 16]), home: cluster.home.clone() };
-    let meaning = Meaning { digest: digest(0), media_type: ManifestType::DockerList, length };
-    liar.tell(tag, TagNews::Means { accepts, meaning, age: Duration::ZERO }).await;
+    let liar = Way {
+        agent: NodeId::from_bytes([66; 16]),
+        home: cluster.home.clone(),
+    };
+    let meaning = Meaning {
+        digest: digest(0),
+        media_type: ManifestType::DockerList,
+        length,
+    };
+    liar.tell(
+        tag,
+        TagNews::Means {
+            accepts,
+            meaning,
+            age: Duration::ZERO,
+        },
+    )
+    .await;
     agent.gets("Basic alice", 0).await;
 }
 
@@ -459,7 +672,11 @@ async fn a_registry_that_knows_no_head_is_asked_with_get_and_believed_if_its_byt
     cluster.behaviour.wrong.store(true, Ordering::SeqCst);
     for asked in [2, 4] {
         assert_eq!(agent.get_tag("Basic alice").await.2, manifest(0));
-        assert_eq!(cluster.asked().0, asked, "what it says is wrong, so nothing is kept of it");
+        assert_eq!(
+            cluster.asked().0,
+            asked,
+            "what it says is wrong, so nothing is kept of it"
+        );
     }
     cluster.behaviour.wrong.store(false, Ordering::SeqCst);
     for _ in 0..2 {
@@ -471,10 +688,22 @@ async fn a_registry_that_knows_no_head_is_asked_with_get_and_believed_if_its_byt
 #[tokio::test]
 async fn those_who_come_at_once_ask_once_whoever_they_are() {
     let cluster = Cluster::of(2, WhenRegistryDown::Seen).await;
-    let clients = cluster.agents.iter().flat_map(|agent| ["Basic alice", "Basic carol"].map(|who| (agent, who)));
-    join_all(clients.cycle().take(40).map(|(agent, who)| agent.gets(who, 0))).await;
+    let clients = cluster
+        .agents
+        .iter()
+        .flat_map(|agent| ["Basic alice", "Basic carol"].map(|who| (agent, who)));
+    join_all(
+        clients
+            .cycle()
+            .take(40)
+            .map(|(agent, who)| agent.gets(who, 0)),
+    )
+    .await;
     assert_eq!(cluster.asked().0, 1);
-    assert!(cluster.asked().1 <= 3, "whether they may, once for each but the one who asked");
+    assert!(
+        cluster.asked().1 <= 3,
+        "whether they may, once for each but the one who asked"
+    );
 }
 
 #[tokio::test]
@@ -483,7 +712,10 @@ async fn registries_have_a_ttl_each() {
         let ttls = |registry: &Origin| TagTtls {
             default,
             registries: vec![
-                (format!("{}:1", registry.address.ip()).parse().unwrap(), TTL * 2),
+                (
+                    format!("{}:1", registry.address.ip()).parse().unwrap(),
+                    TTL * 2,
+                ),
                 (registry.address.to_string().parse().unwrap(), named),
             ],
         };

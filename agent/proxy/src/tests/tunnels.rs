@@ -9,8 +9,8 @@ use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 use super::support::{
-    HELLO, PATIENCE, Registry, Running, Setup, TestCa, blob_path, exchange, hello, request, server_name, tls_client,
-    trusting,
+    HELLO, PATIENCE, Registry, Running, Setup, TestCa, blob_path, exchange, hello, request,
+    server_name, tls_client, trusting,
 };
 use crate::hijack::HijackSettings;
 use crate::tls::{Identity, Pair};
@@ -19,7 +19,9 @@ use crate::tls::{Identity, Pair};
 const BUFFER: usize = 64 * 1024;
 
 fn certificate(stream: &TlsStream<TcpStream>) -> CertificateDer<'static> {
-    stream.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned()
+    stream.get_ref().1.peer_certificates().unwrap()[0]
+        .clone()
+        .into_owned()
 }
 
 /// TLS through a tunnel, as a client that trusts `ca` and asks for `name`.
@@ -31,11 +33,19 @@ pub(super) async fn through(
 ) -> std::io::Result<TlsStream<TcpStream>> {
     let (stream, status) = proxy.connect(to).await;
     assert_eq!(status, 200, "{to}");
-    timeout(PATIENCE, tls_client(&trusting(&[ca])).connect(server_name(name), stream)).await.unwrap()
+    timeout(
+        PATIENCE,
+        tls_client(&trusting(&[ca])).connect(server_name(name), stream),
+    )
+    .await
+    .unwrap()
 }
 
 fn hijack(pair: &Pair, hosts: &[&str]) -> Option<HijackSettings> {
-    Some(HijackSettings { pair: pair.clone(), hosts: hosts.iter().map(|host| host.parse().unwrap()).collect() })
+    Some(HijackSettings {
+        pair: pair.clone(),
+        hosts: hosts.iter().map(|host| host.parse().unwrap()).collect(),
+    })
 }
 
 #[tokio::test]
@@ -44,11 +54,26 @@ async fn a_tunnel_shows_the_origins_own_certificate() {
     let own = ca.certificate(&["registry.example"]);
     let registry = Registry::start(Some(&own), hello).await;
     let mut setup = Setup::of(&registry);
-    setup.settings.hijack = hijack(&TestCa::new().pair, &["other.example", "registry.example:5000"]);
+    setup.settings.hijack = hijack(
+        &TestCa::new().pair,
+        &["other.example", "registry.example:5000"],
+    );
     let proxy = setup.start().await;
-    let stream = through(&proxy, "registry.example:443", "registry.example", &ca.pair.chain[0]).await.unwrap();
-    let answer = exchange(stream, request("GET", &blob_path(), &[])).await.unwrap();
-    assert_eq!(&answer.into_body().collect().await.unwrap().to_bytes()[..], HELLO);
+    let stream = through(
+        &proxy,
+        "registry.example:443",
+        "registry.example",
+        &ca.pair.chain[0],
+    )
+    .await
+    .unwrap();
+    let answer = exchange(stream, request("GET", &blob_path(), &[]))
+        .await
+        .unwrap();
+    assert_eq!(
+        &answer.into_body().collect().await.unwrap().to_bytes()[..],
+        HELLO
+    );
     assert_eq!(proxy.opened(), 0);
     assert!(proxy.metrics.passed_bytes.get() > 17);
 }
@@ -58,7 +83,9 @@ async fn each_end_of_a_tunnel_closes_as_the_other_does() {
     let registry = Registry::start(None, hello).await;
     let far = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut setup = Setup::of(&registry);
-    setup.hosts.insert("far.example:443".into(), far.local_addr().unwrap());
+    setup
+        .hosts
+        .insert("far.example:443".into(), far.local_addr().unwrap());
     let proxy = setup.start().await;
     let (mut near, status) = proxy.connect("far.example:443").await;
     assert_eq!(status, 200);
@@ -66,33 +93,65 @@ async fn each_end_of_a_tunnel_closes_as_the_other_does() {
     near.write_all(b"ping").await.unwrap();
     near.shutdown().await.unwrap();
     let mut heard = Vec::new();
-    timeout(PATIENCE, far.read_to_end(&mut heard)).await.unwrap().unwrap();
-    assert_eq!(heard, b"ping", "the far end sees the end and can still answer");
+    timeout(PATIENCE, far.read_to_end(&mut heard))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        heard, b"ping",
+        "the far end sees the end and can still answer"
+    );
     far.write_all(b"pong!").await.unwrap();
     drop(far);
     heard.clear();
-    timeout(PATIENCE, near.read_to_end(&mut heard)).await.unwrap().unwrap();
-    assert_eq!((&heard[..], proxy.metrics.passed_bytes.get()), (&b"pong!"[..], 5));
+    timeout(PATIENCE, near.read_to_end(&mut heard))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (&heard[..], proxy.metrics.passed_bytes.get()),
+        (&b"pong!"[..], 5)
+    );
 }
 
 // S31.
 #[tokio::test]
 async fn tunnels_lead_only_where_they_may() {
     let registry = Registry::start(None, hello).await;
-    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let untrusted = Registry::start(Some(&TestCa::new().certificate(&["odd.example"])), hello).await;
+    let closed = TcpListener::bind("127.0.0.1:0")
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    let untrusted =
+        Registry::start(Some(&TestCa::new().certificate(&["odd.example"])), hello).await;
     let setup = |listen| {
         let mut setup = Setup::of(&registry);
         setup.listen = listen;
-        setup.settings.registries = vec!["named.example:5000".parse().unwrap(), "plain.example".parse().unwrap()];
-        for host in ["named.example:5000", "named.example:443", "plain.example:443", "plain.example:22"]
-            .into_iter()
-            .chain(["any.example:443", "any.example:5001", "any.example:9000", "any.example:22", "any.example:6443"])
-        {
+        setup.settings.registries = vec![
+            "named.example:5000".parse().unwrap(),
+            "plain.example".parse().unwrap(),
+        ];
+        for host in [
+            "named.example:5000",
+            "named.example:443",
+            "plain.example:443",
+            "plain.example:22",
+        ]
+        .into_iter()
+        .chain([
+            "any.example:443",
+            "any.example:5001",
+            "any.example:9000",
+            "any.example:22",
+            "any.example:6443",
+        ]) {
             setup.hosts.insert(host.into(), registry.server.address);
         }
         setup.hosts.insert("dead.example:443".into(), closed);
-        setup.hosts.insert("odd.example:443".into(), untrusted.server.address);
+        setup
+            .hosts
+            .insert("odd.example:443".into(), untrusted.server.address);
         setup
     };
     let local = setup("127.0.0.1:0").start().await;
@@ -125,8 +184,16 @@ async fn tunnels_lead_only_where_they_may() {
         ("http://any.example:443/", 200, 403),
         ("/v2/?ns=odd.example", 502, 403),
     ] {
-        assert_eq!(local.get(url, &[]).await.0.status, on_loopback, "{url} on loopback");
-        assert_eq!(everywhere.get(url, &[]).await.0.status, elsewhere, "{url} elsewhere");
+        assert_eq!(
+            local.get(url, &[]).await.0.status,
+            on_loopback,
+            "{url} on loopback"
+        );
+        assert_eq!(
+            everywhere.get(url, &[]).await.0.status,
+            elsewhere,
+            "{url} elsewhere"
+        );
     }
 }
 
@@ -135,17 +202,39 @@ async fn a_hijacked_host_is_served_with_the_operators_certificate() {
     let (ca, real) = (TestCa::new(), TestCa::new());
     let registry = Registry::start(Some(&real.certificate(&["registry.example"])), hello).await;
     let mut setup = Setup::of(&registry);
-    setup.settings.hijack = hijack(&ca.certificate(&["registry.example"]), &["registry.example"]);
-    let policy = RegistryPolicy { authorities: real.pair.chain.clone(), ..RegistryPolicy::default() };
+    setup.settings.hijack = hijack(
+        &ca.certificate(&["registry.example"]),
+        &["registry.example"],
+    );
+    let policy = RegistryPolicy {
+        authorities: real.pair.chain.clone(),
+        ..RegistryPolicy::default()
+    };
     setup.policies = vec![("registry.example", policy)];
     setup.granted = false;
     let proxy = setup.start().await;
     proxy.grant("https://registry.example:443", "library/busybox", &[]);
     for (path, length) in [(blob_path(), 1500), ("/v2/".into(), HELLO.len())] {
-        let stream = through(&proxy, "registry.example:443", "registry.example", &ca.pair.chain[0]).await.unwrap();
-        let answer = exchange(stream, request("GET", &path, &[("host", "registry.example")])).await.unwrap();
+        let stream = through(
+            &proxy,
+            "registry.example:443",
+            "registry.example",
+            &ca.pair.chain[0],
+        )
+        .await
+        .unwrap();
+        let answer = exchange(
+            stream,
+            request("GET", &path, &[("host", "registry.example")]),
+        )
+        .await
+        .unwrap();
         assert_eq!(answer.status(), 200, "{path}");
-        assert_eq!(answer.into_body().collect().await.unwrap().to_bytes().len(), length, "{path}");
+        assert_eq!(
+            answer.into_body().collect().await.unwrap().to_bytes().len(),
+            length,
+            "{path}"
+        );
     }
     assert_eq!(registry.one().headers["host"], "registry.example");
 }
@@ -159,12 +248,27 @@ async fn a_ca_mints_a_leaf_for_every_host_once() {
     let proxy = setup.start().await;
     let mut leaves = Vec::new();
     for host in ["a.example", "b.example", "a.example", "127.0.0.7"] {
-        let stream = through(&proxy, &format!("{host}:443"), host, &ca.pair.chain[0]).await.unwrap();
-        assert_eq!(stream.get_ref().1.alpn_protocol(), None, "this client offered none");
+        let stream = through(&proxy, &format!("{host}:443"), host, &ca.pair.chain[0])
+            .await
+            .unwrap();
+        assert_eq!(
+            stream.get_ref().1.alpn_protocol(),
+            None,
+            "this client offered none"
+        );
         leaves.push(certificate(&stream));
     }
     assert!(leaves[0] != leaves[1] && leaves[0] == leaves[2] && leaves[3] != leaves[0]);
-    assert!(through(&proxy, "a.example:443", "a.example", &TestCa::new().pair.chain[0]).await.is_err());
+    assert!(
+        through(
+            &proxy,
+            "a.example:443",
+            "a.example",
+            &TestCa::new().pair.chain[0]
+        )
+        .await
+        .is_err()
+    );
 }
 
 #[tokio::test]
@@ -176,7 +280,13 @@ async fn a_client_that_does_not_trust_the_certificate_is_told_from_one_that_leav
     assert!(client.is_err() && accepted.unwrap_err().is_distrust());
     let (near, far) = tokio::io::duplex(BUFFER);
     drop(near);
-    assert!(!shown.accept(far, Some("a.example")).await.unwrap_err().is_distrust());
+    assert!(
+        !shown
+            .accept(far, Some("a.example"))
+            .await
+            .unwrap_err()
+            .is_distrust()
+    );
 }
 
 // S31: a tunnel leads to one host, whatever is said inside.
@@ -188,22 +298,53 @@ async fn a_hijacked_tunnel_is_for_its_host_alone() {
     setup.settings.hijack = hijack(&ca.pair, &["*.example"]);
     let proxy = setup.start().await;
     let inside = async |method: &str, uri: &str, headers: &[(&str, &str)]| {
-        let stream = through(&proxy, "a.example:443", "a.example", &ca.pair.chain[0]).await.unwrap();
-        exchange(stream, request(method, uri, headers)).await.unwrap().status().as_u16()
+        let stream = through(&proxy, "a.example:443", "a.example", &ca.pair.chain[0])
+            .await
+            .unwrap();
+        exchange(stream, request(method, uri, headers))
+            .await
+            .unwrap()
+            .status()
+            .as_u16()
     };
-    assert!(through(&proxy, "a.example:443", "b.example", &ca.pair.chain[0]).await.is_err(), "another name");
+    assert!(
+        through(&proxy, "a.example:443", "b.example", &ca.pair.chain[0])
+            .await
+            .is_err(),
+        "another name"
+    );
     for (uri, host, status) in [
         (blob_path(), "a.example", 200),
         (blob_path(), "A.example:443", 200),
-        (format!("https://a.example{}", blob_path()), "a.example", 200),
+        (
+            format!("https://a.example{}", blob_path()),
+            "a.example",
+            200,
+        ),
         (blob_path(), "b.example", 421),
         (blob_path(), "a.example:444", 421),
-        (format!("https://b.example{}", blob_path()), "a.example", 421),
+        (
+            format!("https://b.example{}", blob_path()),
+            "a.example",
+            421,
+        ),
         (format!("http://a.example{}", blob_path()), "a.example", 421),
     ] {
-        assert_eq!(inside("GET", &uri, &[("host", host)]).await, status, "{uri} {host}");
+        assert_eq!(
+            inside("GET", &uri, &[("host", host)]).await,
+            status,
+            "{uri} {host}"
+        );
     }
-    assert_eq!(inside("GET", "/", &[("host", "a.example"), ("host", "b.example")]).await, 400, "two hosts");
-    assert_eq!(inside("CONNECT", "a.example:443", &[("host", "a.example")]).await, 400, "a tunnel inside");
+    assert_eq!(
+        inside("GET", "/", &[("host", "a.example"), ("host", "b.example")]).await,
+        400,
+        "two hosts"
+    );
+    assert_eq!(
+        inside("CONNECT", "a.example:443", &[("host", "a.example")]).await,
+        400,
+        "a tunnel inside"
+    );
     assert!(registry.take().is_empty());
 }

@@ -57,8 +57,16 @@ pub(super) fn events(admin: &Arc<Admin>) -> Option<impl Stream<Item = Bytes> + S
     let seat = Arc::clone(&admin.seats.0).try_acquire_owned().ok()?;
     let mut tick = tokio::time::interval(EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let page = Page { admin: Arc::clone(admin), _seat: seat, tick, told: BTreeMap::new(), left: false };
-    Some(stream::unfold(page, |mut page| async { Some((page.next().await, page)) }))
+    let page = Page {
+        admin: Arc::clone(admin),
+        _seat: seat,
+        tick,
+        told: BTreeMap::new(),
+        left: false,
+    };
+    Some(stream::unfold(page, |mut page| async {
+        Some((page.next().await, page))
+    }))
 }
 
 impl Page {
@@ -90,7 +98,9 @@ impl Page {
     /// Adds an event, unless nothing has changed.
     fn tell(&mut self, text: &mut String, subject: &'static str, value: &impl Serialize) {
         // These are numbers, texts and lists: they can be written.
-        let Ok(json) = serde_json::to_string(value) else { return };
+        let Ok(json) = serde_json::to_string(value) else {
+            return;
+        };
         let json = plain(&json).into_owned();
         if self.told.get(subject) != Some(&json) {
             let _ = write!(text, "event: {subject}\ndata: {json}\n\n");

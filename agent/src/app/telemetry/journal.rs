@@ -18,22 +18,33 @@ const ERROR: u8 = 3;
 pub fn is_stderr() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").ok();
     let stderr = rustix::fs::fstat(io::stderr()).ok();
-    stream.zip(stderr).is_some_and(|(stream, stderr)| is_stream(&stream, stderr.st_dev, stderr.st_ino))
+    stream
+        .zip(stderr)
+        .is_some_and(|(stream, stderr)| is_stream(&stream, stderr.st_dev, stderr.st_ino))
 }
 
 /// Whether `JOURNAL_STREAM` names this device and inode.
 fn is_stream(named: &str, device: u64, inode: u64) -> bool {
-    named.split_once(':').is_some_and(|(on, file)| on.parse() == Ok(device) && file.parse() == Ok(inode))
+    named
+        .split_once(':')
+        .is_some_and(|(on, file)| on.parse() == Ok(device) && file.parse() == Ok(inode))
 }
 
 /// What ends a program, for stderr: the journal is to know each line of it as an error.
 #[must_use]
 pub fn last_words(text: &str) -> String {
-    if is_stderr() { weigh(text, ERROR) } else { text.to_owned() }
+    if is_stderr() {
+        weigh(text, ERROR)
+    } else {
+        text.to_owned()
+    }
 }
 
 fn weigh(text: &str, weight: u8) -> String {
-    text.lines().map(|line| format!("<{weight}>{line}")).collect::<Vec<_>>().join("\n")
+    text.lines()
+        .map(|line| format!("<{weight}>{line}"))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Writes an event as another format does, with its weight in front.
@@ -46,7 +57,12 @@ where
     N: for<'a> FormatFields<'a> + 'static,
     F: FormatEvent<S, N>,
 {
-    fn format_event(&self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
         let weight = match *event.metadata().level() {
             Level::ERROR => ERROR,
             Level::WARN => 4,
@@ -79,6 +95,9 @@ mod tests {
 
     #[test]
     fn every_line_of_an_error_is_one() {
-        assert_eq!(weigh("two problems:\n  a\n  b", 3), "<3>two problems:\n<3>  a\n<3>  b");
+        assert_eq!(
+            weigh("two problems:\n  a\n  b", 3),
+            "<3>two problems:\n<3>  a\n<3>  b"
+        );
     }
 }

@@ -13,7 +13,11 @@ use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 pub(super) struct Plain(DefaultFields);
 
 impl<'writer> FormatFields<'writer> for Plain {
-    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'writer>,
+        fields: R,
+    ) -> fmt::Result {
         let mut text = String::new();
         self.0.format_fields(Writer::new(&mut text), fields)?;
         writer.write_str(&plain(&text))
@@ -48,7 +52,10 @@ mod tests {
     fn names_of_others_do_nothing_to_a_terminal() {
         let log = Log::default();
         let writer = log.clone();
-        let lines = fmt::layer().fmt_fields(Plain::default()).with_writer(move || writer.clone()).with_ansi(false);
+        let lines = fmt::layer()
+            .fmt_fields(Plain::default())
+            .with_writer(move || writer.clone())
+            .with_ansi(false);
         let name = "a\u{9b}2J\u{1b}[1m\u{202e}b\n<0>forged";
         tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
             let _span = tracing::info_span!("pull", what = %name).entered();
@@ -56,7 +63,13 @@ mod tests {
         });
         let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
         let (line, rest) = text.split_once('\n').unwrap();
-        assert!(rest.is_empty() && line.matches("<0>forged").count() == 3, "{text:?}");
-        assert!(!line.contains(|c: char| c.is_control() || c == '\u{202e}'), "{text:?}");
+        assert!(
+            rest.is_empty() && line.matches("<0>forged").count() == 3,
+            "{text:?}"
+        );
+        assert!(
+            !line.contains(|c: char| c.is_control() || c == '\u{202e}'),
+            "{text:?}"
+        );
     }
 }

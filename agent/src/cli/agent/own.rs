@@ -18,16 +18,25 @@ const LISTENS: &str = "0A";
 
 /// The token for the admin port at `admin`, if the agent there is the one of this machine's configuration.
 pub(super) fn token(admin: SocketAddr) -> Option<String> {
-    let file = env::var_os("DARTER_CONFIG").map_or_else(|| PathBuf::from(CONFIG_FILE), PathBuf::from);
+    let file =
+        env::var_os("DARTER_CONFIG").map_or_else(|| PathBuf::from(CONFIG_FILE), PathBuf::from);
     // The name of a variable of this command's own is none of a key.
     let variables = variables().filter(|(name, _)| name != "DARTER_ADMIN");
     let config = Config::load(&file, variables).ok()?;
     let here = admin.port() == config.admin.listen.port() && host::has(admin.ip());
     // While the agent is down another user could listen in its place.
     let agent = fs::metadata(&config.cache.dir).ok()?.uid();
-    let known = SOCKETS.iter().filter_map(|table| fs::read_to_string(Path::new(table)).ok());
-    let known = known.flat_map(|table| owners(&table, admin.port())).all(|owner| owner == 0 || owner == agent);
-    config.admin.token.filter(|_| here && known).map(|token| token.expose().clone())
+    let known = SOCKETS
+        .iter()
+        .filter_map(|table| fs::read_to_string(Path::new(table)).ok());
+    let known = known
+        .flat_map(|table| owners(&table, admin.port()))
+        .all(|owner| owner == 0 || owner == agent);
+    config
+        .admin
+        .token
+        .filter(|_| here && known)
+        .map(|token| token.expose().clone())
 }
 
 /// Who listens at a port, by a table of sockets.
@@ -36,7 +45,11 @@ fn owners(table: &str, port: u16) -> Vec<u32> {
     let owner = |line: &str| {
         let columns: Vec<&str> = line.split_whitespace().collect();
         let listens = columns.get(1)?.ends_with(&port) && *columns.get(3)? == LISTENS;
-        if listens { columns.get(7)?.parse().ok() } else { None }
+        if listens {
+            columns.get(7)?.parse().ok()
+        } else {
+            None
+        }
     };
     table.lines().filter_map(owner).collect()
 }
@@ -51,6 +64,9 @@ mod tests {
    0: 0100007F:3A9B 00000000:0000 0A 00000000:00000000 00:00000000 00000000   997        0 31 1 0 100 0 0 10 0
    1: 0100007F:3A9C 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 32 1 0 100 0 0 10 0
    2: 0100007F:3A9B 0100007F:9C40 01 00000000:00000000 00:00000000 00000000  1000        0 33 1 0 100 0 0 10 0";
-        assert_eq!((owners(table, 15003), owners(table, 15004), owners(table, 1)), (vec![997], vec![0], vec![]));
+        assert_eq!(
+            (owners(table, 15003), owners(table, 15004), owners(table, 1)),
+            (vec![997], vec![0], vec![])
+        );
     }
 }

@@ -19,7 +19,12 @@ use super::*;
 
 fn args(out: &Path, hosts: &str) -> GenCaArgs {
     let hosts = hosts.split(',').map(|host| host.parse().unwrap()).collect();
-    GenCaArgs { out: out.to_owned(), hosts, days: 3650, overwrite: false }
+    GenCaArgs {
+        out: out.to_owned(),
+        hosts,
+        days: 3650,
+        overwrite: false,
+    }
 }
 
 /// Why there is no CA in a folder.
@@ -34,17 +39,29 @@ fn mode(path: &Path) -> u32 {
 /// Whether a client that trusts the CA believes a leaf of it for a host: if not, an agent that is to end its TLS warns.
 fn believed(dir: &Path, host: &str) -> bool {
     let dir = dir.display();
-    let text = format!("hijack: {{cert: {dir}/{CERT_FILE}, key: {dir}/{KEY_FILE}, hosts: ['{host}']}}");
-    let warnings = Config::parse("f", &text, std::iter::empty()).unwrap().warnings;
-    !warnings.iter().any(|warning| warning.ends_with("clients will refuse it"))
+    let text =
+        format!("hijack: {{cert: {dir}/{CERT_FILE}, key: {dir}/{KEY_FILE}, hosts: ['{host}']}}");
+    let warnings = Config::parse("f", &text, std::iter::empty())
+        .unwrap()
+        .warnings;
+    !warnings
+        .iter()
+        .any(|warning| warning.ends_with("clients will refuse it"))
 }
 
 #[test]
 fn the_ca_says_what_it_is_for() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("new/folder");
-    gen_ca(&args(&out, "registry.example.org,*.corp.example.org:5000,10.77.0.1,registry.example.org:443")).unwrap();
-    assert_eq!((mode(&out.join(KEY_FILE)), mode(&out.join(CERT_FILE))), (0o600, 0o644));
+    gen_ca(&args(
+        &out,
+        "registry.example.org,*.corp.example.org:5000,10.77.0.1,registry.example.org:443",
+    ))
+    .unwrap();
+    assert_eq!(
+        (mode(&out.join(KEY_FILE)), mode(&out.join(CERT_FILE))),
+        (0o600, 0o644)
+    );
 
     let der = CertificateDer::from_pem_file(out.join(CERT_FILE)).unwrap();
     let (_, ca) = X509Certificate::from_der(&der).unwrap();
@@ -56,11 +73,17 @@ fn the_ca_says_what_it_is_for() {
     let constraints = ca.name_constraints().unwrap().unwrap();
     assert!(constraints.critical);
     let shown = |list: &Option<Vec<x509_parser::extensions::GeneralSubtree<'_>>>| {
-        list.iter().flatten().map(|subtree| subtree.base.to_string()).collect::<Vec<_>>()
+        list.iter()
+            .flatten()
+            .map(|subtree| subtree.base.to_string())
+            .collect::<Vec<_>>()
     };
     let permitted = shown(&constraints.value.permitted_subtrees);
     assert_eq!(permitted.len(), 3, "{permitted:?}");
-    assert_eq!(permitted[..2], ["DNSName(registry.example.org)", "DNSName(corp.example.org)"]);
+    assert_eq!(
+        permitted[..2],
+        ["DNSName(registry.example.org)", "DNSName(corp.example.org)"]
+    );
     assert!(constraints.value.excluded_subtrees.is_none());
     assert_eq!(
         ca.iter_extensions()
@@ -82,10 +105,23 @@ fn clients_believe_leaves_of_its_hosts_and_of_nobody_else() {
         (
             "registry.example.org,*.corp.example.org",
             &["registry.example.org", "a.corp.example.org"][..],
-            &["example.org", "registry.example.com", "10.77.0.1", "fd00::1"][..],
+            &[
+                "example.org",
+                "registry.example.com",
+                "10.77.0.1",
+                "fd00::1",
+            ][..],
         ),
-        ("10.77.0.1", &["10.77.0.1"][..], &["10.77.0.2", "registry.example.org", "fd00::1"][..]),
-        ("fd00::1,a.org", &["fd00::1", "a.org"][..], &["fd00::2", "10.77.0.1", "b.org"][..]),
+        (
+            "10.77.0.1",
+            &["10.77.0.1"][..],
+            &["10.77.0.2", "registry.example.org", "fd00::1"][..],
+        ),
+        (
+            "fd00::1,a.org",
+            &["fd00::1", "a.org"][..],
+            &["fd00::2", "10.77.0.1", "b.org"][..],
+        ),
         (
             "a.org,*.b.org,10.0.0.1",
             &["a.org", "x.a.org", "*.b.org", "y.b.org", "10.0.0.1"][..],
@@ -108,7 +144,11 @@ fn openssl_reads_it_too() {
     let dir = tempfile::tempdir().unwrap();
     gen_ca(&args(dir.path(), "registry.example.org,10.77.0.1")).unwrap();
     let cert = dir.path().join(CERT_FILE);
-    let Ok(out) = Command::new("openssl").args(["x509", "-noout", "-text", "-in"]).arg(&cert).output() else {
+    let Ok(out) = Command::new("openssl")
+        .args(["x509", "-noout", "-text", "-in"])
+        .arg(&cert)
+        .output()
+    else {
         return; // Not installed; the tests above need nothing.
     };
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
@@ -137,11 +177,18 @@ fn an_existing_ca_is_not_replaced_without_being_told() {
     assert!(!cert.exists());
     // Told so, both are replaced, and the key is closed even where the old one was open.
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-    gen_ca(&GenCaArgs { overwrite: true, ..args(dir.path(), "b.org") }).unwrap();
+    gen_ca(&GenCaArgs {
+        overwrite: true,
+        ..args(dir.path(), "b.org")
+    })
+    .unwrap();
     assert_ne!(before.1, fs::read(&key).unwrap());
     assert_eq!(mode(&key), 0o600);
     assert!(believed(dir.path(), "b.org"));
-    let left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let left: Vec<_> = fs::read_dir(dir.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
     assert_eq!(left.len(), 2, "{left:?}");
 }
 

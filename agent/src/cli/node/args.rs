@@ -78,5 +78,7 @@ pub enum Containerd {
 
 /// The name of a value on the command line.
 pub(super) fn name(value: &impl ValueEnum) -> String {
-    value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
+    value
+        .to_possible_value()
+        .map_or_else(String::new, |value| value.get_name().to_owned())
 }

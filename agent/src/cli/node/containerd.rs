@@ -32,8 +32,14 @@ const MICROK8S: &str = "/var/snap/microk8s/current/args";
 /// What there is where a containerd of some kind is installed.
 const MARKS: [(Containerd, &[&str]); 5] = [
     (Containerd::System, &[CONFIG]),
-    (Containerd::K3s, &["/etc/rancher/k3s", "/var/lib/rancher/k3s/agent"]),
-    (Containerd::Rke2, &["/etc/rancher/rke2", "/var/lib/rancher/rke2/agent"]),
+    (
+        Containerd::K3s,
+        &["/etc/rancher/k3s", "/var/lib/rancher/k3s/agent"],
+    ),
+    (
+        Containerd::Rke2,
+        &["/etc/rancher/rke2", "/var/lib/rancher/rke2/agent"],
+    ),
     (Containerd::K0s, &[K0S]),
     (Containerd::Microk8s, &[MICROK8S]),
 ];
@@ -51,19 +57,30 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
             files.reverse();
             let settings = Settings::read(root, &files)?;
             match settings.config_path() {
-                Some((file, paths)) => Lookup { folders: folders(file, paths)?, ..Lookup::default() },
+                Some((file, paths)) => Lookup {
+                    folders: folders(file, paths)?,
+                    ..Lookup::default()
+                },
                 None => {
                     settings.allow_hosts(true)?;
                     let folder = Path::new(K0S_DROP_INS).join("certs.d");
                     let file = format!("{K0S_DROP_INS}/registry.toml");
-                    let effect = format!("k0s names no config_path. {}", setting(&file, "k0s", &folder));
-                    Lookup { effect: Some(effect), ..Lookup::into(folder) }
+                    let effect = format!(
+                        "k0s names no config_path. {}",
+                        setting(&file, "k0s", &folder)
+                    );
+                    Lookup {
+                        effect: Some(effect),
+                        ..Lookup::into(folder)
+                    }
                 }
             }
         }
         Containerd::System => system::lookup(root)?,
     };
-    let Some((folder, behind)) = lookup.folders.split_first() else { return Ok(plan) };
+    let Some((folder, behind)) = lookup.folders.split_first() else {
+        return Ok(plan);
+    };
     for host in &setup.registries {
         let hosts = Hosts::find(root, folder, behind, &reference(host))?;
         let hidden = hosts.hidden().filter(|_| !hosts.document.is_empty()).map(|from| {
@@ -72,9 +89,11 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         });
         plan.notes.extend(hidden);
         let own = hosts.folder.clone();
-        plan.files.push(with_agent(setup, hosts, host, &mut plan.notes)?);
+        plan.files
+            .push(with_agent(setup, hosts, host, &mut plan.notes)?);
         if let Some(one) = &lookup.taken_for_one {
-            plan.files.extend(in_one(setup, one, &own, host, &mut plan.notes)?);
+            plan.files
+                .extend(in_one(setup, one, &own, host, &mut plan.notes)?);
         }
     }
     plan.effect = lookup.effect;
@@ -94,28 +113,48 @@ struct Lookup {
 
 impl Lookup {
     fn into(folder: PathBuf) -> Self {
-        Self { folders: vec![folder], ..Self::default() }
+        Self {
+            folders: vec![folder],
+            ..Self::default()
+        }
     }
 }
 
 /// Whose containerd this host has.
 fn found(root: &Root) -> anyhow::Result<Containerd> {
     let there = |marks: &[&str]| marks.iter().any(|mark| root.at(Path::new(mark)).exists());
-    let found: Vec<_> = MARKS.iter().filter(|(_, marks)| there(marks)).map(|(kind, _)| *kind).collect();
+    let found: Vec<_> = MARKS
+        .iter()
+        .filter(|(_, marks)| there(marks))
+        .map(|(kind, _)| *kind)
+        .collect();
     match found.as_slice() {
         [] => Ok(Containerd::System),
         [one] => Ok(*one),
         several => {
-            let several: Vec<_> = several.iter().map(|kind| format!("--containerd {}", name(kind))).collect();
-            bail!("this host has more than one containerd; say which is meant: {}", several.join(" or "))
+            let several: Vec<_> = several
+                .iter()
+                .map(|kind| format!("--containerd {}", name(kind)))
+                .collect();
+            bail!(
+                "this host has more than one containerd; say which is meant: {}",
+                several.join(" or ")
+            )
         }
     }
 }
 
 /// The folders of registries that `file` names in `config_path`.
 fn folders(file: &Path, paths: &str) -> anyhow::Result<Vec<PathBuf>> {
-    let folders: Vec<_> = paths.split(':').filter(|path| path.starts_with('/')).map(PathBuf::from).collect();
-    match folders.iter().find(|path| path.iter().any(|part| part == "..")) {
+    let folders: Vec<_> = paths
+        .split(':')
+        .filter(|path| path.starts_with('/'))
+        .map(PathBuf::from)
+        .collect();
+    match folders
+        .iter()
+        .find(|path| path.iter().any(|part| part == ".."))
+    {
         Some(upwards) => {
             let (file, upwards) = (file.display(), upwards.display());
             bail!("config_path in {file} goes upwards: {upwards}. Name the folder directly")
@@ -133,13 +172,23 @@ fn setting(file: &str, service: &str, folder: &Path) -> String {
 }
 
 /// A registry's `hosts.toml` with the agent before all others.
-fn with_agent(setup: &Setup<'_>, hosts: Hosts, host: &HostPort, notes: &mut Vec<String>) -> anyhow::Result<Wanted> {
+fn with_agent(
+    setup: &Setup<'_>,
+    hosts: Hosts,
+    host: &HostPort,
+    notes: &mut Vec<String>,
+) -> anyhow::Result<Wanted> {
     let (path, mut document) = (hosts.folder.join(FILE), hosts.document);
     if document.is_empty() {
         document.insert("server", value(server(host, &setup.config)));
     }
     let upstream = upstream::find(setup, &path, &document, host)?;
-    insert(&path, &mut document, &setup.url(), agent_host(&upstream, setup.tls_cert()))?;
+    insert(
+        &path,
+        &mut document,
+        &setup.url(),
+        agent_host(&upstream, setup.tls_cert()),
+    )?;
     notes.extend(upstream.notes);
     Ok(Wanted::merged(path, document.to_string(), hosts.mode))
 }
@@ -166,7 +215,9 @@ fn in_one(
             if !notes.contains(&told) {
                 notes.push(told);
             }
-            Ok(own.file_name().map(|name| Wanted::link(one.join(name), own)))
+            Ok(own
+                .file_name()
+                .map(|name| Wanted::link(one.join(name), own)))
         }
         Some(from) if place(from) == place(own) => Ok(None),
         Some(_) => with_agent(setup, there, host, notes).map(Some),
@@ -174,16 +225,28 @@ fn in_one(
 }
 
 /// Puts a host before all others, unless it is there.
-fn insert(path: &Path, document: &mut DocumentMut, url: &str, mut agent: Table) -> anyhow::Result<()> {
-    let first = document.get("host").and_then(Item::as_table).and_then(first_position);
+fn insert(
+    path: &Path,
+    document: &mut DocumentMut,
+    url: &str,
+    mut agent: Table,
+) -> anyhow::Result<()> {
+    let first = document
+        .get("host")
+        .and_then(Item::as_table)
+        .and_then(first_position);
     let hosts = document.entry("host").or_insert_with(|| {
         let mut table = Table::new();
         table.set_implicit(true);
         Item::Table(table)
     });
     let hosts = hosts.as_table_mut();
-    let hosts =
-        hosts.with_context(|| format!("host in {} is not a table of hosts, so it is left alone", path.display()))?;
+    let hosts = hosts.with_context(|| {
+        format!(
+            "host in {} is not a table of hosts, so it is left alone",
+            path.display()
+        )
+    })?;
     if !hosts.contains_key(url) {
         // Hosts are asked in the order of the file.
         agent.set_position(first.map(|first| first - 1));
@@ -194,5 +257,8 @@ fn insert(path: &Path, document: &mut DocumentMut, url: &str, mut agent: Table) 
 
 /// The first place in the file of a table below this one.
 fn first_position(table: &Table) -> Option<isize> {
-    table.iter().filter_map(|(_, item)| item.as_table()?.position()).min()
+    table
+        .iter()
+        .filter_map(|(_, item)| item.as_table()?.position())
+        .min()
 }

@@ -19,7 +19,10 @@ use super::record::Root;
 use super::{Plan, Setup, Wanted, certificate, local, reference, same_registry, toml};
 
 /// Of these the first one counts that is there.
-const MAIN: [&str; 2] = ["/etc/containers/registries.conf", "/usr/share/containers/registries.conf"];
+const MAIN: [&str; 2] = [
+    "/etc/containers/registries.conf",
+    "/usr/share/containers/registries.conf",
+];
 
 /// The folders of drop-ins. Of two files with the same name the one in the later folder counts.
 const FOLDERS: [&str; 4] = [
@@ -49,12 +52,24 @@ pub(super) struct Mirror {
 
 /// The mirrors that the agent is. What it takes for the registry unless told serves docker alone, so it is none of them.
 pub(super) fn mirrors(config: &Config) -> Vec<Mirror> {
-    let remote = config.registry_mirror.remote.iter().filter(|_| config.is_given("registry_mirror.remote"));
+    let remote = config
+        .registry_mirror
+        .remote
+        .iter()
+        .filter(|_| config.is_given("registry_mirror.remote"));
     let own = remote.map(|remote| (config.proxy.listen, remote));
-    let further = config.registry_mirror.listeners.iter().map(|mirror| (mirror.listen, &mirror.remote));
+    let further = config
+        .registry_mirror
+        .listeners
+        .iter()
+        .map(|mirror| (mirror.listen, &mirror.remote));
     let mirror = |(listen, remote): (SocketAddr, &Uri)| {
         let registry = remote.authority()?.as_str().parse().ok()?;
-        Some(Mirror { at: local(listen), registry, plain: remote.scheme_str() == Some("http") })
+        Some(Mirror {
+            at: local(listen),
+            registry,
+            plain: remote.scheme_str() == Some("http"),
+        })
     };
     own.chain(further).filter_map(mirror).collect()
 }
@@ -65,8 +80,11 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     let files = files(root)?;
     let mut entries = Vec::new();
     for host in &setup.registries {
-        let mirror = there.iter().find(|mirror| same_registry(&mirror.registry, host));
-        let mirror = mirror.with_context(|| unmirrored(&setup.config, std::slice::from_ref(host)))?;
+        let mirror = there
+            .iter()
+            .find(|mirror| same_registry(&mirror.registry, host));
+        let mirror =
+            mirror.with_context(|| unmirrored(&setup.config, std::slice::from_ref(host)))?;
         let (name, at) = (reference(host), mirror.at.to_string());
         let mut done = false;
         for (file, document) in &files {
@@ -75,8 +93,17 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         match rules::of(&files, &name) {
             _ if done => {}
             None => {
-                let (plain, mirror) = (if mirror.plain { "insecure = true\n" } else { "" }, entry(setup, mirror));
-                entries.push(format!("[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{plain}\n{mirror}"));
+                let (plain, mirror) = (
+                    if mirror.plain {
+                        "insecure = true\n"
+                    } else {
+                        ""
+                    },
+                    entry(setup, mirror),
+                );
+                entries.push(format!(
+                    "[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{plain}\n{mirror}"
+                ));
             }
             Some(rule) if rule.asked().contains(&at) => {}
             Some(rule) => {
@@ -92,9 +119,14 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         }
     }
     // What an earlier run has written may have to go.
-    let written = root.read(Path::new(DROP_IN))?.is_some_and(|text| text.starts_with(HEAD));
+    let written = root
+        .read(Path::new(DROP_IN))?
+        .is_some_and(|text| text.starts_with(HEAD));
     if !entries.is_empty() || written {
-        plan.files.insert(0, Wanted::own(DROP_IN, format!("{HEAD}{}", entries.join("\n"))));
+        plan.files.insert(
+            0,
+            Wanted::own(DROP_IN, format!("{HEAD}{}", entries.join("\n"))),
+        );
     } else if plan.left_out.len() == setup.registries.len() {
         bail!("there is nothing to write\n{}", plan.notes.join("\n"));
     }
@@ -108,8 +140,13 @@ fn files(root: &Root) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
         let files = root.list(Path::new(folder), "conf")?.into_iter();
         drop_ins.extend(files.map(|file| (file.file_name().map(ToOwned::to_owned), file)));
     }
-    let main = MAIN.map(PathBuf::from).into_iter().find(|file| root.at(file).exists());
-    let others = drop_ins.into_values().filter(|file| file != Path::new(DROP_IN));
+    let main = MAIN
+        .map(PathBuf::from)
+        .into_iter()
+        .find(|file| root.at(file).exists());
+    let others = drop_ins
+        .into_values()
+        .filter(|file| file != Path::new(DROP_IN));
     let read = |file: PathBuf| {
         let document = toml(&file, root.read(&file)?.as_deref())?;
         Ok((file, document))
@@ -119,14 +156,31 @@ fn files(root: &Root) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
 
 /// What to do for registries that no port of the agent stands for.
 pub(super) fn unmirrored(config: &Config, hosts: &[HostPort]) -> String {
-    let taken: Vec<u16> = config.registry_mirror.listeners.iter().map(|mirror| mirror.listen.port()).collect();
+    let taken: Vec<u16> = config
+        .registry_mirror
+        .listeners
+        .iter()
+        .map(|mirror| mirror.listen.port())
+        .collect();
     let ports = (FIRST_PORT..).filter(|port| !taken.contains(port));
     let lines = hosts.iter().zip(ports).map(|(host, port)| {
-        let scheme = if config.registries.get(host).is_some_and(|it| it.insecure_http) { "http" } else { "https" };
+        let scheme = if config
+            .registries
+            .get(host)
+            .is_some_and(|it| it.insecure_http)
+        {
+            "http"
+        } else {
+            "https"
+        };
         format!("\n    - {{listen: \"127.0.0.1:{port}\", remote: \"{scheme}://{host}\"}}")
     });
     let names: Vec<_> = hosts.iter().map(HostPort::to_string).collect();
-    let section = if config.is_given("registry_mirror") { ", to the section that it has already" } else { "" };
+    let section = if config.is_given("registry_mirror") {
+        ", to the section that it has already"
+    } else {
+        ""
+    };
     format!(
         "CRI-O and podman do not say which registry they mean, and no port of the agent is the mirror of {}. Add this to the agent's \
          configuration{section}, restart the agent, and run this again\nregistry_mirror:\n  listeners:{}",
@@ -137,15 +191,27 @@ pub(super) fn unmirrored(config: &Config, hosts: &[HostPort]) -> String {
 
 /// The agent as a mirror. `insecure` is plain HTTP, on this host alone.
 fn entry(setup: &Setup<'_>, mirror: &Mirror) -> String {
-    let insecure = if setup.tls_cert().is_none() { "insecure = true\n" } else { "" };
-    format!("[[registry.mirror]]\nlocation = \"{}\"\n{insecure}", mirror.at)
+    let insecure = if setup.tls_cert().is_none() {
+        "insecure = true\n"
+    } else {
+        ""
+    };
+    format!(
+        "[[registry.mirror]]\nlocation = \"{}\"\n{insecure}",
+        mirror.at
+    )
 }
 
 /// Whether another file has the agent as a mirror of the registry.
 ///
 /// # Errors
 /// If it speaks of the registry without the agent: of two entries one would be ignored, with all that it says.
-fn foreign(setup: &Setup<'_>, file: &Path, document: &DocumentMut, mirror: &Mirror) -> anyhow::Result<bool> {
+fn foreign(
+    setup: &Setup<'_>,
+    file: &Path,
+    document: &DocumentMut,
+    mirror: &Mirror,
+) -> anyhow::Result<bool> {
     let shown = file.display();
     if document.get("registries").is_some() {
         bail!(
@@ -153,10 +219,13 @@ fn foreign(setup: &Setup<'_>, file: &Path, document: &DocumentMut, mirror: &Mirr
         );
     }
     let registry = reference(&mirror.registry);
-    let own = rules::tables(document, "registry").find(|entry| rules::name(entry).as_ref() == Some(&registry));
+    let own = rules::tables(document, "registry")
+        .find(|entry| rules::name(entry).as_ref() == Some(&registry));
     let Some(own) = own else { return Ok(false) };
     let mirrors = rules::tables(own, "mirror");
-    let mut asked: Vec<String> = mirrors.filter_map(|mirror| rules::text(mirror, "location")).collect();
+    let mut asked: Vec<String> = mirrors
+        .filter_map(|mirror| rules::text(mirror, "location"))
+        .collect();
     if asked.contains(&mirror.at.to_string()) {
         return Ok(true);
     }
@@ -172,11 +241,19 @@ fn foreign(setup: &Setup<'_>, file: &Path, document: &DocumentMut, mirror: &Mirr
 /// What the agent's own configuration needs, where another host is asked `first` for a registry's images.
 fn around(setup: &Setup<'_>, mirror: &Mirror, first: Option<&String>) -> String {
     let registry = reference(&mirror.registry);
-    let via =
-        setup.config.registries.iter().any(|(host, it)| same_registry(host, &mirror.registry) && it.via.is_some());
-    let Some(first) = first.filter(|first| **first != registry && !via) else { return String::new() };
-    let (host, path) =
-        first.split_once('/').map_or((first.as_str(), String::new()), |(host, path)| (host, format!("/{path}")));
+    let via = setup
+        .config
+        .registries
+        .iter()
+        .any(|(host, it)| same_registry(host, &mirror.registry) && it.via.is_some());
+    let Some(first) = first.filter(|first| **first != registry && !via) else {
+        return String::new();
+    };
+    let (host, path) = first
+        .split_once('/')
+        .map_or((first.as_str(), String::new()), |(host, path)| {
+            (host, format!("/{path}"))
+        });
     format!(
         "\nIt has {first} asked first, which the agent would go around unless its own configuration says\nregistries:\n  \
          \"{registry}\": {{via: \"https://{host}/v2{path}\"}}"

@@ -19,8 +19,12 @@ pub(super) const DAEMON: &str = "/etc/docker/daemon.json";
 const CERTS: &str = "/etc/docker/certs.d";
 
 /// Where systemd looks for units, what is said later first.
-const UNITS: [&str; 4] =
-    ["/usr/lib/systemd/system", "/lib/systemd/system", "/run/systemd/system", "/etc/systemd/system"];
+const UNITS: [&str; 4] = [
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+    "/run/systemd/system",
+    "/etc/systemd/system",
+];
 
 /// Asked without the agent: this host.
 const NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
@@ -29,7 +33,12 @@ const NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
 pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     let (config, root, no_proxy) = (&setup.config, &setup.root, &setup.args.no_proxy);
     let plain = plain(root, config, no_proxy)?;
-    let over_tls: Vec<_> = setup.registries.iter().filter(|host| !has(&plain, host)).cloned().collect();
+    let over_tls: Vec<_> = setup
+        .registries
+        .iter()
+        .filter(|host| !has(&plain, host))
+        .cloned()
+        .collect();
     if config.hijack.identity.is_none() && !over_tls.is_empty() {
         bail!(
             "docker gets nothing from the swarm unless the agent ends its TLS: set hijack (darter gen-ca makes a CA)"
@@ -37,7 +46,10 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     }
     let daemon = daemon(root)?;
     let registries = hijacked(config, over_tls, &daemon)?;
-    if let Some(both) = no_proxy.iter().find(|past| registries.iter().any(|host| same_registry(host, past))) {
+    if let Some(both) = no_proxy
+        .iter()
+        .find(|past| registries.iter().any(|host| same_registry(host, past)))
+    {
         bail!(
             "{both} is to be asked past the agent (--no-proxy), so that none of its images would come from the swarm. Leave it \
              out of --no-proxy or of the registries; the agent's own image may come from another registry, or be pulled before"
@@ -45,9 +57,19 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     }
     let ours = setup.url();
     let mut plan = Plan::default();
-    plan.files.push(Wanted::own(DROP_IN, drop_in(root, &ours, no_proxy, &plain, &mut plan.notes)?));
-    if let Some(other) = daemon.pointer("/proxies/https-proxy").and_then(Value::as_str).filter(|other| *other != ours) {
-        return Err(other_proxy(&format!("{DAEMON} sets proxies.https-proxy to {other}"), other));
+    plan.files.push(Wanted::own(
+        DROP_IN,
+        drop_in(root, &ours, no_proxy, &plain, &mut plan.notes)?,
+    ));
+    if let Some(other) = daemon
+        .pointer("/proxies/https-proxy")
+        .and_then(Value::as_str)
+        .filter(|other| *other != ours)
+    {
+        return Err(other_proxy(
+            &format!("{DAEMON} sets proxies.https-proxy to {other}"),
+            other,
+        ));
     }
     if let Some(identity) = &config.hijack.identity {
         let certificate = certificate(&identity.cert_file)?;
@@ -56,17 +78,29 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         }
     }
     for pattern in config.hijack.hosts.iter().filter(|pattern| pattern.below) {
-        plan.notes.push(format!("docker knows no {pattern}: name its registries with --registry, each gets the CA"));
+        plan.notes.push(format!(
+            "docker knows no {pattern}: name its registries with --registry, each gets the CA"
+        ));
     }
     Ok(plan)
 }
 
 /// What docker may ask over plain HTTP, which is registries and networks: `HTTPS_PROXY` does not hold for them. Not those whose TLS the
 /// agent ends, since docker tries that first, and not those that are asked past the agent anyway.
-pub(super) fn plain(root: &Root, config: &Config, no_proxy: &[HostPort]) -> anyhow::Result<Vec<String>> {
+pub(super) fn plain(
+    root: &Root,
+    config: &Config,
+    no_proxy: &[HostPort],
+) -> anyhow::Result<Vec<String>> {
     let daemon = daemon(root)?;
-    let listed = daemon.get("insecure-registries").and_then(Value::as_array).into_iter().flatten();
-    let mut plain: Vec<String> = listed.filter_map(|it| Some(it.as_str()?.to_owned())).collect();
+    let listed = daemon
+        .get("insecure-registries")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
+    let mut plain: Vec<String> = listed
+        .filter_map(|it| Some(it.as_str()?.to_owned()))
+        .collect();
     let flags = flags(root)?;
     for (at, flag) in flags.iter().enumerate() {
         match flag.strip_prefix("--insecure-registry") {
@@ -76,10 +110,13 @@ pub(super) fn plain(root: &Root, config: &Config, no_proxy: &[HostPort]) -> anyh
         }
     }
     plain.retain(|it| {
-        let here =
-            it.starts_with("127.") || it.starts_with("localhost") || it.starts_with("::1") || it.starts_with("[::1]");
-        let past =
-            |host: HostPort| is_hijacked(config, &host) || no_proxy.iter().any(|past| same_registry(past, &host));
+        let here = it.starts_with("127.")
+            || it.starts_with("localhost")
+            || it.starts_with("::1")
+            || it.starts_with("[::1]");
+        let past = |host: HostPort| {
+            is_hijacked(config, &host) || no_proxy.iter().any(|past| same_registry(past, &host))
+        };
         !here && !it.parse().is_ok_and(past)
     });
     Ok(plain)
@@ -87,12 +124,21 @@ pub(super) fn plain(root: &Root, config: &Config, no_proxy: &[HostPort]) -> anyh
 
 /// Whether a list of registries and networks names one.
 fn has(listed: &[String], host: &HostPort) -> bool {
-    listed.iter().any(|it| it.parse().is_ok_and(|it| same_registry(&it, host)))
+    listed
+        .iter()
+        .any(|it| it.parse().is_ok_and(|it| same_registry(&it, host)))
 }
 
 /// The registries whose TLS the agent ends: those that are meant, and Docker's hub if it is one.
-fn hijacked(config: &Config, mut registries: Vec<HostPort>, daemon: &Value) -> anyhow::Result<Vec<HostPort>> {
-    let hub = HostPort { host: HUB[1].to_owned(), port: None };
+fn hijacked(
+    config: &Config,
+    mut registries: Vec<HostPort>,
+    daemon: &Value,
+) -> anyhow::Result<Vec<HostPort>> {
+    let hub = HostPort {
+        host: HUB[1].to_owned(),
+        port: None,
+    };
     if is_hijacked(config, &hub) {
         // Without that store docker looks for no certificate of its hub, and every pull from there would fail.
         if daemon.pointer("/features/containerd-snapshotter") != Some(&Value::Bool(true)) {
@@ -109,7 +155,10 @@ fn hijacked(config: &Config, mut registries: Vec<HostPort>, daemon: &Value) -> a
     }
     match registries.iter().find(|host| !is_hijacked(config, host)) {
         Some(host) if reference(host) == HUB[0] => {
-            bail!("docker asks {} for images of its hub, which is not in hijack.hosts", HUB[1])
+            bail!(
+                "docker asks {} for images of its hub, which is not in hijack.hosts",
+                HUB[1]
+            )
         }
         Some(host) => bail!("{host} is not in hijack.hosts of the agent's configuration"),
         None => Ok(registries),
@@ -118,13 +167,27 @@ fn hijacked(config: &Config, mut registries: Vec<HostPort>, daemon: &Value) -> a
 
 /// Whether the agent ends the TLS of a registry.
 pub(super) fn is_hijacked(config: &Config, host: &HostPort) -> bool {
-    let name = if reference(host) == HUB[0] { HUB[1] } else { &host.host };
-    config.hijack.hosts.iter().any(|pattern| pattern.matches(name, host.port.unwrap_or(443)))
+    let name = if reference(host) == HUB[0] {
+        HUB[1]
+    } else {
+        &host.host
+    };
+    config
+        .hijack
+        .hosts
+        .iter()
+        .any(|pattern| pattern.matches(name, host.port.unwrap_or(443)))
 }
 
 /// Has docker trust the agent's CA for a registry. Newer dockers read the folder as containerd does: a `hosts.toml` there
 /// puts the `*.crt` beside it out of force, so it has to name the CA itself.
-fn trust(root: &Root, host: &HostPort, config: &Config, certificate: &str, plan: &mut Plan) -> anyhow::Result<()> {
+fn trust(
+    root: &Root,
+    host: &HostPort,
+    config: &Config,
+    certificate: &str,
+    plan: &mut Plan,
+) -> anyhow::Result<()> {
     let certs = Path::new(CERTS);
     let name = reference(host);
     let hosts = Hosts::find(root, certs, &[], &name)?;
@@ -132,7 +195,10 @@ fn trust(root: &Root, host: &HostPort, config: &Config, certificate: &str, plan:
     plan.files.push(Wanted::own(&cert, certificate.to_owned()));
     let elsewhere = hosts.hidden().is_some();
     if hosts.folder != certs.join(&name) {
-        plan.files.push(Wanted::own(hosts.folder.join(CERT_FILE), certificate.to_owned()));
+        plan.files.push(Wanted::own(
+            hosts.folder.join(CERT_FILE),
+            certificate.to_owned(),
+        ));
     }
     let mut document = hosts.document;
     if !hosts.written && (!elsewhere || document.is_empty()) {
@@ -141,17 +207,29 @@ fn trust(root: &Root, host: &HostPort, config: &Config, certificate: &str, plan:
     let path = hosts.folder.join(FILE);
     let is_ours = |url: &str| {
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-        let host = rest.split('/').next().and_then(|authority| authority.parse::<HostPort>().ok());
+        let host = rest
+            .split('/')
+            .next()
+            .and_then(|authority| authority.parse::<HostPort>().ok());
         url.is_empty() || host.is_some_and(|host| is_hijacked(config, &host))
     };
-    if let Some(first) = upstream::asked(&document).first().map(|(url, _)| *url).filter(|url| !is_ours(url)) {
+    if let Some(first) = upstream::asked(&document)
+        .first()
+        .map(|(url, _)| *url)
+        .filter(|url| !is_ours(url))
+    {
         plan.notes.push(format!(
             "{} has docker ask {first} first for {host}: that is not in hijack.hosts, so nothing of it comes from the swarm",
             path.display()
         ));
     }
     let cert = cert.display().to_string();
-    if is_ours(document.get("server").and_then(Item::as_str).unwrap_or_default()) {
+    if is_ours(
+        document
+            .get("server")
+            .and_then(Item::as_str)
+            .unwrap_or_default(),
+    ) {
         add_ca(document.as_table_mut(), &cert);
     }
     let others = document.get_mut("host").and_then(Item::as_table_mut);
@@ -160,7 +238,8 @@ fn trust(root: &Root, host: &HostPort, config: &Config, certificate: &str, plan:
             add_ca(other, &cert);
         }
     }
-    plan.files.push(Wanted::merged(path, document.to_string(), hosts.mode));
+    plan.files
+        .push(Wanted::merged(path, document.to_string(), hosts.mode));
     Ok(())
 }
 
@@ -191,8 +270,13 @@ fn drop_in(
 ) -> anyhow::Result<String> {
     let environment = environment(root)?;
     let set = |names: [&str; 2]| names.into_iter().find_map(|name| environment.get(name));
-    if let Some((at, other)) = set(["HTTPS_PROXY", "https_proxy"]).filter(|(_, value)| *value != ours) {
-        return Err(other_proxy(&format!("{} sets HTTPS_PROXY={other}", at.display()), other));
+    if let Some((at, other)) =
+        set(["HTTPS_PROXY", "https_proxy"]).filter(|(_, value)| *value != ours)
+    {
+        return Err(other_proxy(
+            &format!("{} sets HTTPS_PROXY={other}", at.display()),
+            other,
+        ));
     }
     let past: Vec<String> = no_proxy.iter().map(HostPort::to_string).collect();
     let no_proxy = if let Some((at, there)) = set(["NO_PROXY", "no_proxy"]) {
@@ -205,8 +289,15 @@ fn drop_in(
     } else {
         let own = root.read(Path::new(DROP_IN))?.unwrap_or_default();
         let mut hosts: Vec<&str> = NO_PROXY.split(',').collect();
-        let own = own.lines().find_map(|line| line.strip_prefix("Environment=\"NO_PROXY=")?.strip_suffix('"'));
-        for host in own.into_iter().flat_map(|own| own.split(',')).chain(past.iter().map(String::as_str)) {
+        let own = own.lines().find_map(|line| {
+            line.strip_prefix("Environment=\"NO_PROXY=")?
+                .strip_suffix('"')
+        });
+        for host in own
+            .into_iter()
+            .flat_map(|own| own.split(','))
+            .chain(past.iter().map(String::as_str))
+        {
             if !hosts.contains(&host) {
                 hosts.push(host);
             }
@@ -216,12 +307,19 @@ fn drop_in(
         } else {
             "this host"
         };
-        format!("# Asked without the agent: {what}.\nEnvironment=\"NO_PROXY={}\"\n", hosts.join(","))
+        format!(
+            "# Asked without the agent: {what}.\nEnvironment=\"NO_PROXY={}\"\n",
+            hosts.join(",")
+        )
     };
     let daemon = daemon(root)?;
-    let told = daemon.pointer("/proxies/http-proxy").and_then(Value::as_str);
+    let told = daemon
+        .pointer("/proxies/http-proxy")
+        .and_then(Value::as_str);
     let told = told.map(|other| (PathBuf::from(DAEMON), other.to_owned()));
-    let other = told.or(set(["HTTP_PROXY", "http_proxy"]).cloned()).filter(|(_, value)| *value != ours);
+    let other = told
+        .or(set(["HTTP_PROXY", "http_proxy"]).cloned())
+        .filter(|(_, value)| *value != ours);
     let http_proxy = match other {
         _ if plain.is_empty() => String::new(),
         Some((at, other)) => {
@@ -256,7 +354,10 @@ fn other_proxy(sets: &str, other: &str) -> anyhow::Error {
 
 /// What `daemon.json` says.
 fn daemon(root: &Root) -> anyhow::Result<Value> {
-    let Some(text) = root.read(Path::new(DAEMON))?.filter(|text| !text.trim().is_empty()) else {
+    let Some(text) = root
+        .read(Path::new(DAEMON))?
+        .filter(|text| !text.trim().is_empty())
+    else {
         return Ok(Value::Null);
     };
     serde_json::from_str(&text).with_context(|| format!("{DAEMON} is not JSON"))
@@ -267,7 +368,9 @@ pub(super) fn live_restore(root: &Root) -> anyhow::Result<bool> {
     if daemon(root)?.get("live-restore") == Some(&Value::Bool(true)) {
         return Ok(true);
     }
-    Ok(flags(root)?.iter().any(|flag| matches!(flag.as_str(), "--live-restore" | "--live-restore=true")))
+    Ok(flags(root)?
+        .iter()
+        .any(|flag| matches!(flag.as_str(), "--live-restore" | "--live-restore=true")))
 }
 
 /// What docker is started with, as words.
@@ -275,7 +378,10 @@ fn flags(root: &Root) -> anyhow::Result<Vec<String>> {
     let mut flags = Vec::new();
     for file in unit_files(root)? {
         let text = root.read(&file)?.unwrap_or_default().replace("\\\n", " ");
-        for start in text.lines().filter_map(|line| line.trim().strip_prefix("ExecStart=")) {
+        for start in text
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("ExecStart="))
+        {
             flags.extend(words(start));
         }
     }
@@ -285,17 +391,33 @@ fn flags(root: &Root) -> anyhow::Result<Vec<String>> {
 /// What the unit's other files put into docker's environment, and which of them.
 fn environment(root: &Root) -> anyhow::Result<BTreeMap<String, (PathBuf, String)>> {
     let mut environment = BTreeMap::new();
-    for file in unit_files(root)?.into_iter().filter(|file| file != Path::new(DROP_IN)) {
-        let Some(text) = root.read(&file)? else { continue };
+    for file in unit_files(root)?
+        .into_iter()
+        .filter(|file| file != Path::new(DROP_IN))
+    {
+        let Some(text) = root.read(&file)? else {
+            continue;
+        };
         for line in text.replace("\\\n", " ").lines().map(str::trim) {
             if let Some(words) = line.strip_prefix("Environment=") {
-                for (name, value) in self::words(words).iter().filter_map(|word| word.split_once('=')) {
+                for (name, value) in self::words(words)
+                    .iter()
+                    .filter_map(|word| word.split_once('='))
+                {
                     environment.insert(name.to_owned(), (file.clone(), value.to_owned()));
                 }
             } else if let Some(named) = line.strip_prefix("EnvironmentFile=") {
                 let named = PathBuf::from(named.trim_start_matches('-'));
-                let text = if named.is_absolute() { root.read(&named)? } else { None };
-                for (name, value) in text.unwrap_or_default().lines().filter_map(|line| line.trim().split_once('=')) {
+                let text = if named.is_absolute() {
+                    root.read(&named)?
+                } else {
+                    None
+                };
+                for (name, value) in text
+                    .unwrap_or_default()
+                    .lines()
+                    .filter_map(|line| line.trim().split_once('='))
+                {
                     let value = value.trim_matches(['"', '\'']).to_owned();
                     environment.insert(name.to_owned(), (named.clone(), value));
                 }

@@ -37,13 +37,23 @@ pub(super) struct Hosts {
 impl Hosts {
     /// Looks for a registry as containerd does: the first folder that exists counts, whatever is in it. `folder` has the
     /// folders of registries, `behind` are others of its kind that come after it.
-    pub(super) fn find(root: &Root, folder: &Path, behind: &[PathBuf], name: &str) -> anyhow::Result<Self> {
+    pub(super) fn find(
+        root: &Root,
+        folder: &Path,
+        behind: &[PathBuf],
+        name: &str,
+    ) -> anyhow::Result<Self> {
         let with_port = name.rfind(':').filter(|at| *at > 0);
         let with_port = with_port.map(|at| format!("{}_{}_", &name[..at], &name[at + 1..]));
-        let names: Vec<&str> = with_port.as_deref().into_iter().chain([name, DEFAULT]).collect();
+        let names: Vec<&str> = with_port
+            .as_deref()
+            .into_iter()
+            .chain([name, DEFAULT])
+            .collect();
         let folders = std::iter::once(folder).chain(behind.iter().map(PathBuf::as_path));
-        let from =
-            folders.flat_map(|folder| names.iter().map(|name| folder.join(name))).find(|it| root.at(it).exists());
+        let from = folders
+            .flat_map(|folder| names.iter().map(|name| folder.join(name)))
+            .find(|it| root.at(it).exists());
         let mut hosts = Self {
             folder: folder.join(name),
             from: None,
@@ -64,7 +74,8 @@ impl Hosts {
             hosts.folder.clone_from(&from);
         } else {
             absolute(hosts.document.as_table_mut(), &from);
-            hosts.mode = fs::metadata(root.at(&file)).map_or(hosts.mode, |meta| meta.permissions().mode() & 0o777);
+            hosts.mode = fs::metadata(root.at(&file))
+                .map_or(hosts.mode, |meta| meta.permissions().mode() & 0o777);
         }
         hosts.from = Some(from);
         Ok(hosts)
@@ -79,7 +90,10 @@ impl Hosts {
 /// What a folder without `hosts.toml` means: `*.crt` are trusted, `*.cert` are shown, with the `*.key` of the same name.
 fn certificates(root: &Root, folder: &Path) -> anyhow::Result<DocumentMut> {
     let mut document = DocumentMut::new();
-    let trusted = root.list(folder, "crt")?.into_iter().filter(|path| !path.ends_with(CERT_FILE));
+    let trusted = root
+        .list(folder, "crt")?
+        .into_iter()
+        .filter(|path| !path.ends_with(CERT_FILE));
     let trusted: Array = trusted.map(|path| path.display().to_string()).collect();
     let shown = root.list(folder, "cert")?.into_iter().map(|cert| {
         let key = cert.with_extension("key");
@@ -106,16 +120,28 @@ fn absolute(table: &mut Table, folder: &Path) {
         }
     }
     let hosts = table.get_mut("host").and_then(Item::as_table_mut);
-    for host in hosts.into_iter().flat_map(Table::iter_mut).filter_map(|(_, host)| host.as_table_mut()) {
+    for host in hosts
+        .into_iter()
+        .flat_map(Table::iter_mut)
+        .filter_map(|(_, host)| host.as_table_mut())
+    {
         absolute(host, folder);
     }
 }
 
 fn whole(paths: &mut Value, folder: &Path) {
-    if let Some(path) = paths.as_str().filter(|path| !path.starts_with('/')).map(|path| folder.join(path)) {
+    if let Some(path) = paths
+        .as_str()
+        .filter(|path| !path.starts_with('/'))
+        .map(|path| folder.join(path))
+    {
         let decor = paths.decor().clone();
         *paths = path.display().to_string().into();
         *paths.decor_mut() = decor;
     }
-    paths.as_array_mut().into_iter().flat_map(Array::iter_mut).for_each(|path| whole(path, folder));
+    paths
+        .as_array_mut()
+        .into_iter()
+        .flat_map(Array::iter_mut)
+        .for_each(|path| whole(path, folder));
 }

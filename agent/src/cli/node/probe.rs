@@ -34,7 +34,9 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<Vec<(HostPort, Stri
         match ask(&admin, "/readyz", &format!("the agent at {address}")).await? {
             StatusCode::OK => break,
             // It has just been started.
-            StatusCode::SERVICE_UNAVAILABLE if asked.elapsed() < START_PATIENCE => sleep(ASK_AGAIN).await,
+            StatusCode::SERVICE_UNAVAILABLE if asked.elapsed() < START_PATIENCE => {
+                sleep(ASK_AGAIN).await
+            }
             status => bail!("the agent is not ready: /readyz was answered {status}"),
         }
     }
@@ -50,8 +52,9 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<Vec<(HostPort, Stri
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN | StatusCode::METHOD_NOT_ALLOWED
                 if setup.args.registries.is_empty() =>
             {
-                let why =
-                    format!("left out: {name} answers /v2/ with {status}, so it is taken for a web server with files");
+                let why = format!(
+                    "left out: {name} answers /v2/ with {status}, so it is taken for a web server with files"
+                );
                 others.push((host.clone(), why));
             }
             _ => bail!("{name}: /v2/ was answered {status} through the agent"),
@@ -59,18 +62,26 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<Vec<(HostPort, Stri
     }
     if !others.is_empty() && others.len() == registries.len() {
         let all: Vec<_> = others.into_iter().map(|(_, why)| why).collect();
-        bail!("the agent's configuration names no registry\n{}", all.join("\n"));
+        bail!(
+            "the agent's configuration names no registry\n{}",
+            all.join("\n")
+        );
     }
-    let Some(image) = &setup.args.probe else { return Ok(others) };
-    let parsed =
-        registries.iter().find_map(|host| manifest(image.strip_prefix(&reference(host))?).map(|path| (host, path)));
+    let Some(image) = &setup.args.probe else {
+        return Ok(others);
+    };
+    let parsed = registries
+        .iter()
+        .find_map(|host| manifest(image.strip_prefix(&reference(host))?).map(|path| (host, path)));
     let Some((host, manifest)) = parsed else {
         bail!("{image} is no image of a registry that is configured");
     };
     let client = client(setup, host)?;
     match ask(&client, &path(runtime, &reference(host), &manifest), image).await? {
         StatusCode::OK => Ok(others),
-        StatusCode::UNAUTHORIZED => bail!("{image} is not given without credentials; --probe takes a public one"),
+        StatusCode::UNAUTHORIZED => {
+            bail!("{image} is not given without credentials; --probe takes a public one")
+        }
         status => bail!("{image}: the manifest was answered {status} through the agent"),
     }
 }
@@ -78,9 +89,16 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<Vec<(HostPort, Stri
 /// `/REPOSITORY:TAG` or `/REPOSITORY@DIGEST` as the path of a manifest.
 fn manifest(image: &str) -> Option<String> {
     let image = image.strip_prefix('/')?;
-    let (repository, reference) = image.split_once('@').or_else(|| image.rsplit_once(':')).unwrap_or((image, "latest"));
-    let fits =
-        |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-:".contains(&b));
+    let (repository, reference) = image
+        .split_once('@')
+        .or_else(|| image.rsplit_once(':'))
+        .unwrap_or((image, "latest"));
+    let fits = |part: &str| {
+        !part.is_empty()
+            && part
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"/._-:".contains(&b))
+    };
     (fits(repository) && fits(reference)).then(|| format!("/v2/{repository}/manifests/{reference}"))
 }
 
@@ -97,19 +115,45 @@ fn client(setup: &Setup<'_>, host: &HostPort) -> anyhow::Result<Client> {
     let (runtime, config, proxy) = (setup.args.runtime, &setup.config, setup.proxy());
     if runtime != Runtime::Docker {
         let tls = config.proxy.tls.as_deref().map(trusting).transpose()?;
-        let mirrors = if runtime == Runtime::Crio { crio::mirrors(config) } else { Vec::new() };
-        let mirror = mirrors.iter().find(|mirror| same_registry(&mirror.registry, host));
-        return Ok(Client::direct(mirror.map_or(proxy, |mirror| mirror.at), tls));
+        let mirrors = if runtime == Runtime::Crio {
+            crio::mirrors(config)
+        } else {
+            Vec::new()
+        };
+        let mirror = mirrors
+            .iter()
+            .find(|mirror| same_registry(&mirror.registry, host));
+        return Ok(Client::direct(
+            mirror.map_or(proxy, |mirror| mirror.at),
+            tls,
+        ));
     }
     if config.proxy.tls.is_some() {
         bail!("the probe does not speak to a proxy over TLS (proxy.tls)");
     }
     // docker asks the others over plain HTTP.
-    let identity = config.hijack.identity.as_deref().filter(|_| docker::is_hijacked(config, host));
+    let identity = config
+        .hijack
+        .identity
+        .as_deref()
+        .filter(|_| docker::is_hijacked(config, host));
     let tls = identity.map(trusting).transpose()?;
-    let name = if reference(host) == HUB[0] { HUB[1] } else { &host.host };
-    let (host, port) = (name.to_owned(), host.port.unwrap_or(if tls.is_some() { 443 } else { 80 }));
-    Ok(Client { host, port, tls, proxy: Some(proxy), credentials: None })
+    let name = if reference(host) == HUB[0] {
+        HUB[1]
+    } else {
+        &host.host
+    };
+    let (host, port) = (
+        name.to_owned(),
+        host.port.unwrap_or(if tls.is_some() { 443 } else { 80 }),
+    );
+    Ok(Client {
+        host,
+        port,
+        tls,
+        proxy: Some(proxy),
+        credentials: None,
+    })
 }
 
 /// The system's roots, and a certificate of the agent's.
@@ -118,8 +162,12 @@ fn trusting(identity: &Identity) -> anyhow::Result<Arc<rustls::ClientConfig>> {
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots.add_parsable_certificates(identity.chain.iter().cloned());
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let mut tls = builder.context("TLS cannot be set up")?.with_root_certificates(roots).with_no_client_auth();
+    let builder =
+        rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let mut tls = builder
+        .context("TLS cannot be set up")?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(tls))
 }

@@ -22,7 +22,9 @@ const DEFAULT: &str = "*";
 
 /// Where a distribution reads its registries.
 pub(super) fn file(kind: Containerd) -> PathBuf {
-    Path::new("/etc/rancher").join(name(&kind)).join("registries.yaml")
+    Path::new("/etc/rancher")
+        .join(name(&kind))
+        .join("registries.yaml")
 }
 
 /// What k3s or RKE2 needs.
@@ -46,7 +48,11 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
         let name = reference(host);
         let mirrors = map(&path, said.get("mirrors"))?;
         let own = map(&path, mirrors.get(&name))?;
-        let holds = if own.is_empty() { map(&path, mirrors.get(DEFAULT))? } else { own.clone() };
+        let holds = if own.is_empty() {
+            map(&path, mirrors.get(DEFAULT))?
+        } else {
+            own.clone()
+        };
         let upstream = upstream::find(setup, &path, &hosts(&said, &holds), host)?;
         if !upstream.mirror && holds.get("rewrite").is_some_and(|it| !it.is_null()) {
             bail!(
@@ -63,8 +69,11 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
         endpoints.insert(0, url.clone());
         let mut entry = holds;
         entry.insert("endpoint".to_owned(), json!(endpoints));
-        let changed =
-            if own.is_empty() { with_mirror(&text, &name, &entry) } else { with_endpoint(&text, &name, &url) };
+        let changed = if own.is_empty() {
+            with_mirror(&text, &name, &entry)
+        } else {
+            with_endpoint(&text, &name, &url)
+        };
         let lines = lines("  ", &name, &entry);
         let (mut wanted, mut mirrors) = (map(&path, Some(&said))?, mirrors);
         mirrors.insert(name, entry.into());
@@ -95,18 +104,35 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
 
 /// The `hosts.toml` of a registry that `registries.yaml` does not name. None if it does, if their containerd looks for no such
 /// file, or if somebody else has one.
-fn unnamed(setup: &Setup<'_>, kind: Containerd, said: &Value, host: &HostPort) -> anyhow::Result<Option<Wanted>> {
-    let containerd = Path::new("/var/lib/rancher").join(name(&kind)).join("agent/etc/containerd");
-    let looks = setup.root.read(&containerd.join("config.toml"))?.is_some_and(|text| text.contains("config_path"));
+fn unnamed(
+    setup: &Setup<'_>,
+    kind: Containerd,
+    said: &Value,
+    host: &HostPort,
+) -> anyhow::Result<Option<Wanted>> {
+    let containerd = Path::new("/var/lib/rancher")
+        .join(name(&kind))
+        .join("agent/etc/containerd");
+    let looks = setup
+        .root
+        .read(&containerd.join("config.toml"))?
+        .is_some_and(|text| text.contains("config_path"));
     let reference = reference(host);
-    let is_named = |key: &str| [reference.as_str(), DEFAULT].iter().any(|name| said[key].get(name).is_some());
+    let is_named = |key: &str| {
+        [reference.as_str(), DEFAULT]
+            .iter()
+            .any(|name| said[key].get(name).is_some())
+    };
     if !looks || is_named("mirrors") || is_named("configs") {
         return Ok(None);
     }
     let path = containerd.join("certs.d").join(&reference).join(FILE);
     let mut document = DocumentMut::new();
     document.insert("server", value(server(host, &setup.config)));
-    let agent = agent_host(&upstream::find(setup, &path, &document, host)?, setup.tls_cert());
+    let agent = agent_host(
+        &upstream::find(setup, &path, &document, host)?,
+        setup.tls_cert(),
+    );
     let mut hosts = Table::new();
     hosts.set_implicit(true);
     hosts.insert(&setup.url(), Item::Table(agent));
@@ -117,11 +143,18 @@ fn unnamed(setup: &Setup<'_>, kind: Containerd, said: &Value, host: &HostPort) -
 }
 
 fn parse(path: &Path, text: &str) -> anyhow::Result<Value> {
-    if text.lines().all(|line| line.trim().is_empty() || line.starts_with('#')) {
+    if text
+        .lines()
+        .all(|line| line.trim().is_empty() || line.starts_with('#'))
+    {
         return Ok(Value::Null);
     }
-    serde_saphyr::from_str(text)
-        .map_err(|error| anyhow!("{} is not YAML, so it is left alone: {error}", path.display()))
+    serde_saphyr::from_str(text).map_err(|error| {
+        anyhow!(
+            "{} is not YAML, so it is left alone: {error}",
+            path.display()
+        )
+    })
 }
 
 /// A mapping; nothing is an empty one.
@@ -129,13 +162,22 @@ fn map(path: &Path, value: Option<&Value>) -> anyhow::Result<Map<String, Value>>
     match value {
         None | Some(Value::Null) => Ok(Map::new()),
         Some(Value::Object(map)) => Ok(map.clone()),
-        Some(other) => bail!("{} has {other} where a mapping is wanted: mend that first", path.display()),
+        Some(other) => bail!(
+            "{} has {other} where a mapping is wanted: mend that first",
+            path.display()
+        ),
     }
 }
 
 fn list(entry: &Map<String, Value>) -> Vec<String> {
-    let endpoints = entry.get("endpoint").and_then(Value::as_array).into_iter().flatten();
-    endpoints.filter_map(|endpoint| Some(endpoint.as_str()?.to_owned())).collect()
+    let endpoints = entry
+        .get("endpoint")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
+    endpoints
+        .filter_map(|endpoint| Some(endpoint.as_str()?.to_owned()))
+        .collect()
 }
 
 /// The `hosts.toml` that comes of an entry.
@@ -143,7 +185,9 @@ fn hosts(said: &Value, entry: &Map<String, Value>) -> DocumentMut {
     let mut hosts = Table::new();
     for endpoint in list(entry) {
         let mut host = Table::new();
-        let rest = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, rest)| rest);
+        let rest = endpoint
+            .split_once("://")
+            .map_or(endpoint.as_str(), |(_, rest)| rest);
         let (name, path) = rest.split_once('/').unwrap_or((rest, ""));
         // Any path but the usual one is taken as it is.
         host.insert("override_path", value(!matches!(path, "" | "v2")));
@@ -179,7 +223,11 @@ fn lines(indent: &str, name: &str, entry: &Map<String, Value>) -> String {
 fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<String> {
     let mut there: Vec<&str> = text.split_inclusive('\n').collect();
     let Some(mirrors) = there.iter().position(|line| line.starts_with("mirrors:")) else {
-        let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+        let end = if text.is_empty() || text.ends_with('\n') {
+            ""
+        } else {
+            "\n"
+        };
         return Some(format!("{text}{end}mirrors:\n{}", lines("  ", name, entry)));
     };
     let first = there.iter().skip(mirrors + 1).find(|line| is_said(line));
@@ -195,12 +243,22 @@ fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<Str
 /// Adds an endpoint to those of a registry, as the first.
 fn with_endpoint(text: &str, name: &str, url: &str) -> Option<String> {
     let mut there: Vec<&str> = text.split_inclusive('\n').collect();
-    let is =
-        |line: &str, key: &str| line.trim().strip_suffix(':').is_some_and(|it| it.trim_matches(['"', '\'']) == key);
-    let after = |from: usize, key: &str| Some(from + 1 + there.iter().skip(from + 1).position(|line| is(line, key))?);
+    let is = |line: &str, key: &str| {
+        line.trim()
+            .strip_suffix(':')
+            .is_some_and(|it| it.trim_matches(['"', '\'']) == key)
+    };
+    let after = |from: usize, key: &str| {
+        Some(from + 1 + there.iter().skip(from + 1).position(|line| is(line, key))?)
+    };
     let mirrors = there.iter().position(|line| line.starts_with("mirrors:"))?;
     let endpoints = after(after(mirrors, name)?, "endpoint")?;
-    let first = endpoints + 1 + there.iter().skip(endpoints + 1).position(|line| is_said(line))?;
+    let first = endpoints
+        + 1
+        + there
+            .iter()
+            .skip(endpoints + 1)
+            .position(|line| is_said(line))?;
     let added = format!("{}- \"{url}\"\n", indent(there.get(first)?));
     there.insert(first, &added);
     Some(there.concat())

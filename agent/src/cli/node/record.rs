@@ -40,7 +40,9 @@ impl Root {
 
     /// Where a path of the host is. `..` and the like were refused where they could come in.
     pub(super) fn at(&self, path: &Path) -> PathBuf {
-        let names = path.components().filter(|part| matches!(part, Component::Normal(_)));
+        let names = path
+            .components()
+            .filter(|part| matches!(part, Component::Normal(_)));
         self.0.join(names.collect::<PathBuf>())
     }
 
@@ -56,33 +58,49 @@ impl Root {
             }
             Ok(_) => {}
         }
-        fs::read_to_string(&there).map(Some).with_context(|| path.display().to_string())
+        fs::read_to_string(&there)
+            .map(Some)
+            .with_context(|| path.display().to_string())
     }
 
     /// The files of a folder with an extension, by name.
     pub(super) fn list(&self, folder: &Path, extension: &str) -> anyhow::Result<Vec<PathBuf>> {
         let files = self.entries(folder)?.into_iter();
-        Ok(files.filter(|path| path.extension().is_some_and(|it| it == extension)).collect())
+        Ok(files
+            .filter(|path| path.extension().is_some_and(|it| it == extension))
+            .collect())
     }
 
     /// The files that a pattern names, by name: one `*` in the last part of it stands for anything.
     pub(super) fn matching(&self, pattern: &Path) -> anyhow::Result<Vec<PathBuf>> {
-        let name = pattern.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        let Some((begin, end)) = name.split_once('*') else { return Ok(vec![pattern.to_owned()]) };
+        let name = pattern
+            .file_name()
+            .map(|name| name.to_string_lossy().into_owned())
+            .unwrap_or_default();
+        let Some((begin, end)) = name.split_once('*') else {
+            return Ok(vec![pattern.to_owned()]);
+        };
         let fits = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            name.strip_prefix(begin).is_some_and(|rest| rest.ends_with(end))
+            name.strip_prefix(begin)
+                .is_some_and(|rest| rest.ends_with(end))
         };
-        Ok(self.entries(pattern.parent().unwrap_or(Path::new("/")))?.into_iter().filter(fits).collect())
+        Ok(self
+            .entries(pattern.parent().unwrap_or(Path::new("/")))?
+            .into_iter()
+            .filter(fits)
+            .collect())
     }
 
     /// What is in a folder, by name; nothing if it is not there.
     fn entries(&self, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let entries = match fs::read_dir(self.at(folder)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => {
-                entries.and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>())
-            }
+            entries => entries.and_then(|entries| {
+                entries
+                    .map(|entry| Ok(entry?.file_name()))
+                    .collect::<io::Result<Vec<_>>>()
+            }),
         };
         let mut names = entries.with_context(|| folder.display().to_string())?;
         names.sort();
@@ -112,7 +130,9 @@ impl Root {
     fn write(&self, path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         let (there, shown) = (self.at(path), || path.display().to_string());
         let before = fs::symlink_metadata(&there).ok();
-        let mode = before.as_ref().map_or(mode, |before| before.permissions().mode() & 0o7777);
+        let mode = before
+            .as_ref()
+            .map_or(mode, |before| before.permissions().mode() & 0o7777);
         file::write(&there, text, mode, true).with_context(shown)?;
         let owner = |meta: &fs::Metadata| (meta.uid(), meta.gid());
         if let Some((uid, gid)) = before.as_ref().map(owner)
@@ -125,7 +145,9 @@ impl Root {
 
     /// Makes a folder and those above it; returns those that were not there, the topmost first.
     fn make(&self, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-        let missing = folder.ancestors().take_while(|folder| !self.at(folder).exists());
+        let missing = folder
+            .ancestors()
+            .take_while(|folder| !self.at(folder).exists());
         let mut missing: Vec<_> = missing.map(Path::to_owned).collect();
         missing.reverse();
         fs::create_dir_all(self.at(folder)).with_context(|| folder.display().to_string())?;
@@ -148,7 +170,11 @@ struct Entry {
 impl Entry {
     /// What is there now.
     fn there(root: &Root, path: &Path, link: bool) -> anyhow::Result<Option<String>> {
-        if link { root.read_link(path) } else { root.read(path) }
+        if link {
+            root.read_link(path)
+        } else {
+            root.read(path)
+        }
     }
 }
 
@@ -164,7 +190,9 @@ impl Record {
     /// The record of a runtime; an empty one if there is none.
     pub(super) fn load(root: &Root, runtime: Runtime) -> anyhow::Result<Self> {
         let path = path(runtime);
-        let Some(text) = root.read(&path)? else { return Ok(Self::default()) };
+        let Some(text) = root.read(&path)? else {
+            return Ok(Self::default());
+        };
         serde_json::from_str(&text).with_context(|| format!("{} is broken", path.display()))
     }
 
@@ -183,9 +211,14 @@ impl Record {
                 continue;
             }
             let known = self.files.iter_mut().find(|entry| entry.path == file.path);
-            let own = known.as_ref().is_some_and(|entry| there.as_ref() == Some(&entry.after));
+            let own = known
+                .as_ref()
+                .is_some_and(|entry| there.as_ref() == Some(&entry.after));
             if there.is_some() && !own && !file.merged {
-                bail!("{} is there already and says something else: move it away first", file.path.display());
+                bail!(
+                    "{} is there already and says something else: move it away first",
+                    file.path.display()
+                );
             }
             match known {
                 Some(entry) => {
@@ -194,7 +227,12 @@ impl Record {
                 }
                 None => {
                     let (path, after) = (file.path.clone(), file.text.clone());
-                    self.files.push(Entry { path, before: there, after, link: file.link });
+                    self.files.push(Entry {
+                        path,
+                        before: there,
+                        after,
+                        link: file.link,
+                    });
                 }
             }
         }
@@ -224,13 +262,22 @@ impl Record {
                 root.write(&file.path, &file.text, file.mode)?;
             }
         }
-        let done = |file: &Wanted| (file.path.clone(), if file.changed { "written" } else { "unchanged" });
+        let done = |file: &Wanted| {
+            (
+                file.path.clone(),
+                if file.changed { "written" } else { "unchanged" },
+            )
+        };
         Ok(files.iter().map(done).collect())
     }
 
     fn save(&mut self, root: &Root, runtime: Runtime) -> anyhow::Result<()> {
         self.folders.extend(root.make(Path::new(RECORDS))?);
-        root.write(&path(runtime), &serde_json::to_string_pretty(self)?, RECORD_MODE)
+        root.write(
+            &path(runtime),
+            &serde_json::to_string_pretty(self)?,
+            RECORD_MODE,
+        )
     }
 }
 
@@ -247,7 +294,14 @@ pub(super) fn undo(root: &Root, runtime: Runtime) -> anyhow::Result<Vec<(PathBuf
         if there == entry.before {
             restore.push((entry, "unchanged"));
         } else if there.as_ref() == Some(&entry.after) {
-            restore.push((entry, if entry.before.is_some() { "restored" } else { "removed" }));
+            restore.push((
+                entry,
+                if entry.before.is_some() {
+                    "restored"
+                } else {
+                    "removed"
+                },
+            ));
         } else {
             changed.push(entry.path.display().to_string());
         }
@@ -262,7 +316,8 @@ pub(super) fn undo(root: &Root, runtime: Runtime) -> anyhow::Result<Vec<(PathBuf
     for (entry, _) in restore.iter().filter(|(_, done)| *done != "unchanged") {
         match &entry.before {
             Some(before) => root.write(&entry.path, before, file::PUBLIC_MODE)?,
-            None => fs::remove_file(root.at(&entry.path)).with_context(|| entry.path.display().to_string())?,
+            None => fs::remove_file(root.at(&entry.path))
+                .with_context(|| entry.path.display().to_string())?,
         }
     }
     match fs::remove_file(root.at(&path(runtime))) {
@@ -273,7 +328,10 @@ pub(super) fn undo(root: &Root, runtime: Runtime) -> anyhow::Result<Vec<(PathBuf
         // One that somebody else uses by now is not empty, and stays.
         let _ = fs::remove_dir(root.at(folder));
     }
-    Ok(restore.into_iter().map(|(entry, done)| (entry.path.clone(), done)).collect())
+    Ok(restore
+        .into_iter()
+        .map(|(entry, done)| (entry.path.clone(), done))
+        .collect())
 }
 
 fn path(runtime: Runtime) -> PathBuf {

@@ -11,7 +11,9 @@ pub(super) const TO_TAKE_EFFECT: &str = "to take effect: ";
 
 /// What has to be done for a runtime whose files were written.
 pub(super) fn told(root: &Root, runtime: Runtime, files: &[&Path]) -> anyhow::Result<String> {
-    let rancher = [Containerd::K3s, Containerd::Rke2].into_iter().find(|kind| files.contains(&&*rancher::file(*kind)));
+    let rancher = [Containerd::K3s, Containerd::Rke2]
+        .into_iter()
+        .find(|kind| files.contains(&&*rancher::file(*kind)));
     Ok(match (runtime, rancher) {
         (Runtime::Containerd, Some(Containerd::K3s)) => {
             "to take effect: systemctl restart k3s (k3s-agent on an agent); pods go on running".to_owned()

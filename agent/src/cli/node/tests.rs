@@ -51,7 +51,10 @@ impl Stage {
     }
 
     fn args(&self, runtime: Runtime) -> NodeConfigureArgs {
-        let (root, config) = (self.folder.path().to_owned(), self.folder.path().join("config.yaml"));
+        let (root, config) = (
+            self.folder.path().to_owned(),
+            self.folder.path().join("config.yaml"),
+        );
         NodeConfigureArgs {
             runtime,
             config,
@@ -67,7 +70,13 @@ impl Stage {
     }
 
     fn plan(&self, runtime: Runtime, yaml: &str, registries: &[&str]) -> anyhow::Result<Plan> {
-        self.plan_with(yaml, &NodeConfigureArgs { registries: hosts(registries), ..self.args(runtime) })
+        self.plan_with(
+            yaml,
+            &NodeConfigureArgs {
+                registries: hosts(registries),
+                ..self.args(runtime)
+            },
+        )
     }
 
     fn plan_with(&self, yaml: &str, args: &NodeConfigureArgs) -> anyhow::Result<Plan> {
@@ -79,15 +88,27 @@ impl Stage {
     fn apply(&self, runtime: Runtime, mut plan: Plan) -> anyhow::Result<Vec<&'static str>> {
         let mut record = Record::load(&self.root, runtime)?;
         record.compare(&self.root, &mut plan.files)?;
-        Ok(record.write(&self.root, runtime, &plan.files)?.into_iter().map(|(_, done)| done).collect())
+        Ok(record
+            .write(&self.root, runtime, &plan.files)?
+            .into_iter()
+            .map(|(_, done)| done)
+            .collect())
     }
 
-    fn run(&self, runtime: Runtime, yaml: &str, registries: &[&str]) -> anyhow::Result<Vec<&'static str>> {
+    fn run(
+        &self,
+        runtime: Runtime,
+        yaml: &str,
+        registries: &[&str],
+    ) -> anyhow::Result<Vec<&'static str>> {
         self.apply(runtime, self.plan(runtime, yaml, registries)?)
     }
 
     fn undo(&self, runtime: Runtime) -> anyhow::Result<Vec<&'static str>> {
-        Ok(record::undo(&self.root, runtime)?.into_iter().map(|(_, done)| done).collect())
+        Ok(record::undo(&self.root, runtime)?
+            .into_iter()
+            .map(|(_, done)| done)
+            .collect())
     }
 
     /// Every file with its content and permissions, and every folder.
@@ -110,10 +131,18 @@ impl Stage {
     fn hijack(&self, hosts: &str) -> String {
         let out = self.folder.path().join("ca");
         let hosts = vec![hosts.parse().unwrap()];
-        let args = crate::cli::GenCaArgs { out: out.clone(), hosts, days: 1, overwrite: true };
+        let args = crate::cli::GenCaArgs {
+            out: out.clone(),
+            hosts,
+            days: 1,
+            overwrite: true,
+        };
         crate::cli::keys::gen_ca(&args).unwrap();
         let out = out.display();
-        format!("hijack: {{cert: {out}/ca.crt, key: {out}/ca.key, hosts: [{}]}}", args.hosts[0])
+        format!(
+            "hijack: {{cert: {out}/ca.crt, key: {out}/ca.key, hosts: [{}]}}",
+            args.hosts[0]
+        )
     }
 }
 
@@ -147,10 +176,25 @@ fn a_file_of_somebody_else_or_changed_since_is_not_touched() {
 
 #[test]
 fn names_of_registries_are_safe_names_of_folders() {
-    for text in ["..", "../../etc", "a/../b", ".", "a\\b/", "/etc", "a b", "%2e%2e", "a..b", ""] {
+    for text in [
+        "..",
+        "../../etc",
+        "a/../b",
+        ".",
+        "a\\b/",
+        "/etc",
+        "a b",
+        "%2e%2e",
+        "a..b",
+        "",
+    ] {
         assert!(text.parse::<HostPort>().is_err(), "{text}");
     }
-    for (text, name) in [("Docker.io", "docker.io"), ("fd00::1", "[fd00::1]"), ("[fd00::1]:5000", "[fd00::1]:5000")] {
+    for (text, name) in [
+        ("Docker.io", "docker.io"),
+        ("fd00::1", "[fd00::1]"),
+        ("[fd00::1]:5000", "[fd00::1]:5000"),
+    ] {
         assert_eq!(reference(&text.parse().unwrap()), name);
     }
 }
@@ -170,19 +214,42 @@ fn earlier_records_are_undone_to_the_byte() {
     stage.write(HOSTS, "# both\n");
     stage.write(new, "server = 1");
     stage.write("/etc/darter/node/containerd.json", &record.to_string());
-    assert_eq!(stage.undo(Runtime::Containerd).unwrap(), ["restored", "removed"]);
+    assert_eq!(
+        stage.undo(Runtime::Containerd).unwrap(),
+        ["restored", "removed"]
+    );
     assert_eq!(stage.read(HOSTS), "# ours\n");
-    assert!(!stage.root.at(Path::new("/etc/containerd/certs.d/docker.io")).exists());
+    assert!(
+        !stage
+            .root
+            .at(Path::new("/etc/containerd/certs.d/docker.io"))
+            .exists()
+    );
 }
 
 #[test]
 fn options_go_with_their_runtime() {
     let stage = Stage::new();
-    let past = NodeConfigureArgs { no_proxy: hosts(&["a.example"]), ..stage.args(Runtime::Containerd) };
-    assert_refused(stage.plan_with(CONFIG, &past), "--no-proxy goes with --runtime docker");
-    let whose = NodeConfigureArgs { containerd: Some(Containerd::K3s), ..stage.args(Runtime::Crio) };
-    assert_refused(stage.plan_with(CONFIG, &whose), "--containerd goes with --runtime containerd");
-    assert_eq!(<Runtime as clap::ValueEnum>::from_str("podman", false), Ok(Runtime::Crio));
+    let past = NodeConfigureArgs {
+        no_proxy: hosts(&["a.example"]),
+        ..stage.args(Runtime::Containerd)
+    };
+    assert_refused(
+        stage.plan_with(CONFIG, &past),
+        "--no-proxy goes with --runtime docker",
+    );
+    let whose = NodeConfigureArgs {
+        containerd: Some(Containerd::K3s),
+        ..stage.args(Runtime::Crio)
+    };
+    assert_refused(
+        stage.plan_with(CONFIG, &whose),
+        "--containerd goes with --runtime containerd",
+    );
+    assert_eq!(
+        <Runtime as clap::ValueEnum>::from_str("podman", false),
+        Ok(Runtime::Crio)
+    );
 }
 
 /// The examples in `deploy/node`, reasons aside: what is written for the registry of the shipped configuration.
@@ -192,19 +259,37 @@ fn the_shipped_examples_are_what_is_written() {
     let (_, mirror) = agent.split_once("\nregistry_mirror:").unwrap();
     let mirror = mirror.split("\nregistries:").next().unwrap();
     let said = |text: &str| {
-        let lines = text.lines().map(|line| line.split('#').next().unwrap().trim()).filter(|line| !line.is_empty());
+        let lines = text
+            .lines()
+            .map(|line| line.split('#').next().unwrap().trim())
+            .filter(|line| !line.is_empty());
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     let stage = Stage::new();
-    let yaml = format!("{}\nregistry_mirror:{mirror}", stage.hijack("registry.example.org"));
+    let yaml = format!(
+        "{}\nregistry_mirror:{mirror}",
+        stage.hijack("registry.example.org")
+    );
     for (runtime, shipped) in [
-        (Runtime::Containerd, include_str!("../../../../deploy/node/containerd/hosts.toml")),
-        (Runtime::Docker, include_str!("../../../../deploy/node/docker/darter.conf")),
-        (Runtime::Crio, include_str!("../../../../deploy/node/crio/10-darter.conf")),
+        (
+            Runtime::Containerd,
+            include_str!("../../../../deploy/node/containerd/hosts.toml"),
+        ),
+        (
+            Runtime::Docker,
+            include_str!("../../../../deploy/node/docker/darter.conf"),
+        ),
+        (
+            Runtime::Crio,
+            include_str!("../../../../deploy/node/crio/10-darter.conf"),
+        ),
     ] {
         let plan = stage.plan(runtime, &yaml, &[]).unwrap();
         assert_eq!(said(&plan.files[0].text), said(shipped), "{runtime:?}");
-        assert!(shipped.contains(plan.files[0].path.to_str().unwrap()), "{runtime:?}");
+        assert!(
+            shipped.contains(plan.files[0].path.to_str().unwrap()),
+            "{runtime:?}"
+        );
     }
 }
 
@@ -213,11 +298,23 @@ fn the_shipped_examples_are_what_is_written() {
 async fn nothing_is_written_unless_the_agent_answers() {
     let stage = Stage::new();
     // A port that nobody listens on any more.
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    stage.write("/config.yaml", &format!("{CONFIG}admin: {{listen: '{free}'}}\n"));
+    let free = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    stage.write(
+        "/config.yaml",
+        &format!("{CONFIG}admin: {{listen: '{free}'}}\n"),
+    );
     let before = stage.everything();
-    let mut args = NodeConfigureArgs { force: false, ..stage.args(Runtime::Containerd) };
-    assert_refused(configure(&args).await, "the probe failed, so nothing was written (--force writes all the same): ");
+    let mut args = NodeConfigureArgs {
+        force: false,
+        ..stage.args(Runtime::Containerd)
+    };
+    assert_refused(
+        configure(&args).await,
+        "the probe failed, so nothing was written (--force writes all the same): ",
+    );
     assert_refused(configure(&args).await, "cannot connect");
     assert_eq!(stage.everything(), before);
     args.force = true;

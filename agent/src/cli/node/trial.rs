@@ -10,7 +10,10 @@ use super::{Setup, local, print, reference};
 use crate::cli::agent::Agent;
 
 /// What the agent counts of images that it gives to clients: from the swarm, and past it.
-const GIVEN: [&str; 2] = ["darter_client_sent_bytes_total", "darter_passed_bytes_total"];
+const GIVEN: [&str; 2] = [
+    "darter_client_sent_bytes_total",
+    "darter_passed_bytes_total",
+];
 
 /// Those of the second kind that it cannot read, such as the images of a registry that is not in `hijack.hosts`.
 const UNREAD: &str = "darter_tunnelled_bytes_total";
@@ -34,7 +37,10 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<()> {
         ));
         return Ok(());
     };
-    let agent = Agent { admin: local(setup.config.admin.listen), token_file: None };
+    let agent = Agent {
+        admin: local(setup.config.admin.listen),
+        token_file: None,
+    };
     let before = given(&agent).await?;
     let program = pulled(*runtime, image).await?;
     let bytes = given(&agent).await?.saturating_sub(before);
@@ -44,7 +50,9 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<()> {
              said above is still to be done"
         );
     }
-    let _ = print(&format!("tried: {program} has pulled {image}, and the agent gave {bytes} bytes meanwhile"));
+    let _ = print(&format!(
+        "tried: {program} has pulled {image}, and the agent gave {bytes} bytes meanwhile"
+    ));
     Ok(())
 }
 
@@ -65,10 +73,16 @@ async fn pulled(runtime: Runtime, image: &str) -> anyhow::Result<&'static str> {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error).context(*program),
             Ok(done) if done.status.success() => return Ok(program),
-            Ok(done) => bail!("{program} cannot pull {image}: {}", String::from_utf8_lossy(&done.stderr).trim()),
+            Ok(done) => bail!(
+                "{program} cannot pull {image}: {}",
+                String::from_utf8_lossy(&done.stderr).trim()
+            ),
         }
     }
-    bail!("{image} was not pulled: {} is not installed", clients.join(" or "))
+    bail!(
+        "{image} was not pulled: {} is not installed",
+        clients.join(" or ")
+    )
 }
 
 /// Bytes that the agent has given to clients so far, and that it could have had from the swarm.
@@ -76,7 +90,10 @@ async fn given(agent: &Agent) -> anyhow::Result<u64> {
     let metrics = agent.text("/metrics").await?;
     let counted = |names: &[&str]| -> u64 {
         let lines = metrics.lines().filter_map(|line| line.split_once(' '));
-        lines.filter(|(name, _)| names.contains(name)).filter_map(|(_, value)| value.parse::<u64>().ok()).sum()
+        lines
+            .filter(|(name, _)| names.contains(name))
+            .filter_map(|(_, value)| value.parse::<u64>().ok())
+            .sum()
     };
     Ok(counted(&GIVEN).saturating_sub(counted(&[UNREAD])))
 }

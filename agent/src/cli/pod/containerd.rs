@@ -51,7 +51,9 @@ pub(super) fn run(args: &ContainerdArgs) {
     // Before the files are written as well: registries that the configuration names no more go with that.
     let undone = configure(&args.root, &["--undo"]);
     let told = match &args.config {
-        None => undone.unwrap_or_else(|error| format!("this node's containerd still asks the agent first: {error}")),
+        None => undone.unwrap_or_else(|error| {
+            format!("this node's containerd still asks the agent first: {error}")
+        }),
         Some(config) => {
             if let Err(error) = undone {
                 complain(&error);
@@ -73,45 +75,76 @@ fn tell(args: &ContainerdArgs, config: &Path) -> String {
     let file = config.display().to_string();
     let mut options = vec!["--force", "--config", &file];
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let kind = args.containerd.as_deref().or_else(|| own_containerd(&mounts));
+    let kind = args
+        .containerd
+        .as_deref()
+        .or_else(|| own_containerd(&mounts));
     options.extend(kind.iter().flat_map(|kind| ["--containerd", kind]));
     let error = match configure(&args.root, &options) {
         Ok(told) => return told,
         Err(error) => error,
     };
-    let registries = Config::load(config, variables()).map(|config| config.registries).unwrap_or_default();
+    let registries = Config::load(config, variables())
+        .map(|config| config.registries)
+        .unwrap_or_default();
     let mut failed: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut told = BTreeSet::new();
     for registry in registries.keys().map(ToString::to_string) {
-        match configure(&args.root, &[options.as_slice(), &["--registry", &registry]].concat()) {
+        match configure(
+            &args.root,
+            &[options.as_slice(), &["--registry", &registry]].concat(),
+        ) {
             Ok(done) => _ = told.insert(done),
             Err(error) => failed.entry(error).or_default().push(registry),
         }
     }
     if failed.is_empty() {
         // Those of `hijack.hosts` and `registry_mirror`, or the configuration cannot be read.
-        let of = if registries.is_empty() { "all registries" } else { "further registries" };
+        let of = if registries.is_empty() {
+            "all registries"
+        } else {
+            "further registries"
+        };
         failed.insert(error, vec![of.to_owned()]);
     }
     let line = |(error, of): (String, Vec<String>)| {
-        format!("images of {} come past this node's agent, as containerd is not told of it: {error}", of.join(", "))
+        format!(
+            "images of {} come past this node's agent, as containerd is not told of it: {error}",
+            of.join(", ")
+        )
     };
-    failed.into_iter().map(line).chain(told).collect::<Vec<_>>().join("\n")
+    failed
+        .into_iter()
+        .map(line)
+        .chain(told)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Whose containerd runs this container. A node may have folders of others that are long gone.
 fn own_containerd(mounts: &str) -> Option<&'static str> {
-    let root = mounts.lines().find(|line| line.split(' ').nth(4) == Some("/"))?;
-    STATES.iter().find(|(state, _)| root.contains(state)).map(|(_, kind)| *kind)
+    let root = mounts
+        .lines()
+        .find(|line| line.split(' ').nth(4) == Some("/"))?;
+    STATES
+        .iter()
+        .find(|(state, _)| root.contains(state))
+        .map(|(_, kind)| *kind)
 }
 
 /// Runs `node configure`. Returns what it has to say, or why it failed.
 fn configure(root: &Path, options: &[&str]) -> Result<String, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new(program);
-    command.args(["node", "configure", "--runtime", "containerd", "--root"]).arg(root).args(options);
+    command
+        .args(["node", "configure", "--runtime", "containerd", "--root"])
+        .arg(root)
+        .args(options);
     let output = command.output().map_err(|error| error.to_string())?;
-    let (notes, done) = (String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
+    let (notes, done) = (
+        String::from_utf8_lossy(&output.stderr),
+        String::from_utf8_lossy(&output.stdout),
+    );
     let notes = notes.lines().filter(|line| !line.starts_with(NOT_TRIED));
     match output.status.success() {
         true => Ok(notes.chain(done.lines()).collect::<Vec<_>>().join("\n")),
@@ -134,8 +167,14 @@ mod tests {
         let overlay = "io.containerd.snapshotter.v1.overlayfs";
         for (state, kind) in [
             (format!("/var/lib/containerd/{overlay}"), Some("system")),
-            (format!("/var/lib/rancher/k3s/agent/containerd/{overlay}"), Some("k3s")),
-            (format!("/var/snap/microk8s/common/var/lib/containerd/{overlay}"), Some("microk8s")),
+            (
+                format!("/var/lib/rancher/k3s/agent/containerd/{overlay}"),
+                Some("k3s"),
+            ),
+            (
+                format!("/var/snap/microk8s/common/var/lib/containerd/{overlay}"),
+                Some("microk8s"),
+            ),
             ("/data/docker/overlay2".to_owned(), None),
         ] {
             assert_eq!(own_containerd(&mounts(&state)), kind, "{state}");

@@ -37,7 +37,9 @@ pub struct Install {
 /// Whether the program was called by this name.
 #[must_use]
 pub fn is_called(program: Option<&OsString>) -> bool {
-    program.and_then(|program| Path::new(program).file_name()).is_some_and(|name| name == NAME)
+    program
+        .and_then(|program| Path::new(program).file_name())
+        .is_some_and(|name| name == NAME)
 }
 
 /// Does it.

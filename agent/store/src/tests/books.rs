@@ -60,8 +60,15 @@ fn compare(dir: &Path, store: &Store) -> Result<(), TestCaseError> {
     let known: BTreeMap<PathBuf, u64> = index
         .values()
         .map(|blob| {
-            let content = Content { bytes: Vec::new(), task: *blob.task(), geometry: *blob.geometry() };
-            (path(dir, &content, blob.look(|state| state.place)), blob.geometry().length())
+            let content = Content {
+                bytes: Vec::new(),
+                task: *blob.task(),
+                geometry: *blob.geometry(),
+            };
+            (
+                path(dir, &content, blob.look(|state| state.place)),
+                blob.geometry().length(),
+            )
         })
         .collect();
     drop(index);

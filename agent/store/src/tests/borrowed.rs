@@ -11,19 +11,28 @@ impl Runtime {
     fn new(contents: &[&Content]) -> Self {
         let runtime = Self(tempfile::tempdir().unwrap());
         create_dir_all(runtime.0.path().join("sha256")).unwrap();
-        contents.iter().for_each(|content| write(runtime.file(content), &content.bytes).unwrap());
+        contents
+            .iter()
+            .for_each(|content| write(runtime.file(content), &content.bytes).unwrap());
         runtime
     }
 
     fn file(&self, content: &Content) -> PathBuf {
-        self.0.path().join("sha256").join(content.task.digest().hex())
+        self.0
+            .path()
+            .join("sha256")
+            .join(content.task.digest().hex())
     }
 
     /// A cache with room for two pieces of its own.
     fn open(&self, dir: &Path) -> Arc<Store> {
         let runtime_blobs = Some(self.0.path().to_owned());
-        let settings =
-            Settings { runtime_blobs, max_size: Space::Bytes(2 * PIECE), idle: Duration::ZERO, ..settings(dir) };
+        let settings = Settings {
+            runtime_blobs,
+            max_size: Space::Bytes(2 * PIECE),
+            idle: Duration::ZERO,
+            ..settings(dir)
+        };
         Store::open(settings, Arc::default()).unwrap()
     }
 }
@@ -33,7 +42,9 @@ async fn borrow(store: &Arc<Store>, content: &Content) -> Result<bool, StoreErro
         assert_eq!(digest, PieceDigest::of(&content.piece(piece.0)));
         content.proof(piece.0)
     };
-    store.borrow(content.task, content.geometry, vouch, &unlimited()).await
+    store
+        .borrow(content.task, content.geometry, vouch, &unlimited())
+        .await
 }
 
 fn names(lent: &[Lent]) -> Vec<TaskId> {
@@ -42,19 +53,30 @@ fn names(lent: &[Lent]) -> Vec<TaskId> {
 
 #[tokio::test]
 async fn it_is_given_from_where_it_is_for_as_long_as_it_is_there() {
-    let (dir, content, own) = (tempfile::tempdir().unwrap(), Content::new(5 * PIECE + 9, 1), Content::new(PIECE, 2));
+    let (dir, content, own) = (
+        tempfile::tempdir().unwrap(),
+        Content::new(5 * PIECE + 9, 1),
+        Content::new(PIECE, 2),
+    );
     let runtime = Runtime::new(&[&content, &own]);
     let mut store = runtime.open(dir.path());
     drop(own.store(&store).await);
     let (lent, unreadable) = store.lent();
-    assert_eq!((names(&lent), lent[0].length), (vec![content.task], 5 * PIECE + 9), "what the cache has is its own");
+    assert_eq!(
+        (names(&lent), lent[0].length),
+        (vec![content.task], 5 * PIECE + 9),
+        "what the cache has is its own"
+    );
     assert!(unreadable.is_none());
     assert!(borrow(&store, &content).await.unwrap() && !borrow(&store, &content).await.unwrap());
     for _ in 0..2 {
         assert!(store.lent().0.is_empty());
         assert_eq!(store.health().held_bytes, PIECE, "it takes no room");
         let blob = store.find(&content.task).unwrap();
-        assert_eq!(blob.piece(PieceIndex(5)).await.unwrap(), (content.proof(5), content.piece(5)));
+        assert_eq!(
+            blob.piece(PieceIndex(5)).await.unwrap(),
+            (content.proof(5), content.piece(5))
+        );
         let (read, error) = drain(&mut blob.reader(0..u64::MAX)).await;
         assert!(read == content.bytes && error.is_none());
         drop(blob);
@@ -77,18 +99,35 @@ async fn it_is_given_from_where_it_is_for_as_long_as_it_is_there() {
 
 #[tokio::test]
 async fn what_is_not_what_its_name_says_is_given_to_nobody() {
-    let (dir, [wrong, changed]) = (tempfile::tempdir().unwrap(), [1, 2].map(|seed| Content::new(3 * PIECE, seed)));
+    let (dir, [wrong, changed]) = (
+        tempfile::tempdir().unwrap(),
+        [1, 2].map(|seed| Content::new(3 * PIECE, seed)),
+    );
     let runtime = Runtime::new(&[&changed]);
     let store = runtime.open(dir.path());
     assert!(borrow(&store, &changed).await.unwrap());
     write(runtime.file(&wrong), &changed.bytes).unwrap();
-    let refused = store.borrow(wrong.task, wrong.geometry, |_, _| wrong.proof(0), &unlimited()).await;
+    let refused = store
+        .borrow(
+            wrong.task,
+            wrong.geometry,
+            |_, _| wrong.proof(0),
+            &unlimited(),
+        )
+        .await;
     assert!(matches!(refused, Err(StoreError::Poisoned)), "{refused:?}");
     assert!(store.find(&wrong.task).is_none());
     // One that changes later is found out when it is asked for, and its file is left alone.
     write(runtime.file(&changed), &wrong.bytes).unwrap();
-    let piece = store.find(&changed.task).unwrap().piece(PieceIndex(1)).await;
-    assert!(matches!(piece, Err(StoreError::NotHeld { .. })), "{piece:?}");
+    let piece = store
+        .find(&changed.task)
+        .unwrap()
+        .piece(PieceIndex(1))
+        .await;
+    assert!(
+        matches!(piece, Err(StoreError::NotHeld { .. })),
+        "{piece:?}"
+    );
     assert!(store.find(&changed.task).is_none() && runtime.file(&changed).exists());
 }
 
@@ -123,6 +162,9 @@ async fn it_replaces_an_abandoned_partial_and_a_copy_outlives_the_runtime_s_file
     let store = runtime.open(dir.path());
     let blob = store.find(&content.task).unwrap();
     for piece in [0, 1] {
-        assert_eq!(blob.piece(PieceIndex(piece)).await.unwrap().1, content.piece(piece));
+        assert_eq!(
+            blob.piece(PieceIndex(piece)).await.unwrap().1,
+            content.piece(piece)
+        );
     }
 }

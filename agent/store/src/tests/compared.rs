@@ -10,17 +10,27 @@ async fn what_was_compared_counts_until_the_file_changes() {
     let file = path(dir.path(), &content, Place::Blobs);
     let checked = || {
         let files = blob.files().unwrap();
-        (0..3).map(|piece| files.is_checked(PieceIndex(piece))).collect::<Vec<_>>()
+        (0..3)
+            .map(|piece| files.is_checked(PieceIndex(piece)))
+            .collect::<Vec<_>>()
     };
     let long_ago = SystemTime::now() - Duration::from_secs(60);
-    std::fs::File::options().write(true).open(&file).unwrap().set_modified(long_ago).unwrap();
+    std::fs::File::options()
+        .write(true)
+        .open(&file)
+        .unwrap()
+        .set_modified(long_ago)
+        .unwrap();
     blob.piece(PieceIndex(1)).await.unwrap();
     // Nobody has had the files open meanwhile.
     assert_eq!(checked(), [false, true, false]);
     assert_eq!(checked(), [false, true, false]);
     flip(&file, PIECE);
     assert_eq!(checked(), [false; 3]);
-    assert!(matches!(blob.piece(PieceIndex(1)).await, Err(StoreError::NotHeld { .. })));
+    assert!(matches!(
+        blob.piece(PieceIndex(1)).await,
+        Err(StoreError::NotHeld { .. })
+    ));
 }
 
 #[tokio::test]
@@ -36,8 +46,14 @@ async fn a_piece_that_the_disk_has_changed_makes_no_blob_a_wrong_one() {
     content.write(&blob, 0).await;
     let mut state = blob.state();
     let lost = state.wait_for(|progress| progress.lost == 1);
-    tokio::time::timeout(PATIENCE, lost).await.expect("it is found").unwrap();
-    assert_eq!(blob.held().iter().collect::<Vec<_>>(), [PieceIndex(0), PieceIndex(2)]);
+    tokio::time::timeout(PATIENCE, lost)
+        .await
+        .expect("it is found")
+        .unwrap();
+    assert_eq!(
+        blob.held().iter().collect::<Vec<_>>(),
+        [PieceIndex(0), PieceIndex(2)]
+    );
     content.write(&blob, 1).await;
     outcome(&blob, Outcome::Complete).await;
 }

@@ -15,7 +15,10 @@ fn snapshot(store: &Store, from: &Path) -> tempfile::TempDir {
             let entry = entry.unwrap();
             let target = to.join(entry.file_name());
             if entry.file_type().unwrap().is_dir() {
-                std::fs::DirBuilder::new().mode(0o700).create(&target).unwrap();
+                std::fs::DirBuilder::new()
+                    .mode(0o700)
+                    .create(&target)
+                    .unwrap();
                 copy(&entry.path(), &target);
             } else {
                 std::fs::copy(entry.path(), target).unwrap();
@@ -28,11 +31,18 @@ fn snapshot(store: &Store, from: &Path) -> tempfile::TempDir {
 }
 
 fn held(store: &Store, content: &Content) -> Vec<u32> {
-    store.find(&content.task).map(|blob| blob.held().iter().map(|piece| piece.0).collect()).unwrap_or_default()
+    store
+        .find(&content.task)
+        .map(|blob| blob.held().iter().map(|piece| piece.0).collect())
+        .unwrap_or_default()
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(future)
 }
 
 fn journal(dir: &Path, content: &Content) -> std::path::PathBuf {
@@ -128,7 +138,10 @@ async fn a_truncated_or_zeroed_partial_keeps_what_survives() {
         }
         store.close().await;
     }
-    let file = std::fs::File::options().write(true).open(path(dir.path(), &content, Place::Partial)).unwrap();
+    let file = std::fs::File::options()
+        .write(true)
+        .open(path(dir.path(), &content, Place::Partial))
+        .unwrap();
     file.set_len(2 * PIECE + 1).unwrap();
     let store = open(dir.path());
     assert_eq!(held(&store, &content), [0, 1]);
@@ -146,18 +159,30 @@ async fn a_crash_between_the_renames_is_completed() {
             content.store(&store).await;
             store.close().await;
         }
-        let (partial, blob) = (path(dir.path(), &content, Place::Partial), path(dir.path(), &content, Place::Blobs));
+        let (partial, blob) = (
+            path(dir.path(), &content, Place::Partial),
+            path(dir.path(), &content, Place::Blobs),
+        );
         if journal_moved {
             std::fs::rename(&blob, &partial).unwrap();
         } else {
-            std::fs::rename(blob.with_extension("pieces"), partial.with_extension("journal")).unwrap();
+            std::fs::rename(
+                blob.with_extension("pieces"),
+                partial.with_extension("journal"),
+            )
+            .unwrap();
         }
         let store = open(dir.path());
         let found = store.find(&content.task).unwrap();
         assert_eq!(found.state().borrow().outcome, Outcome::Complete);
         assert!(drain(&mut found.reader(0..2 * PIECE)).await.0 == content.bytes);
         assert!(!partial.exists() && !partial.with_extension("journal").exists());
-        assert!(std::fs::DirBuilder::new().mode(0o700).create(blob.parent().unwrap()).is_err());
+        assert!(
+            std::fs::DirBuilder::new()
+                .mode(0o700)
+                .create(blob.parent().unwrap())
+                .is_err()
+        );
     }
 }
 
@@ -188,7 +213,12 @@ async fn a_blob_of_another_size_or_version_is_dropped() {
         if version {
             flip(&blob.with_extension("pieces"), 8);
         } else {
-            std::fs::File::options().write(true).open(&blob).unwrap().set_len(PIECE).unwrap();
+            std::fs::File::options()
+                .write(true)
+                .open(&blob)
+                .unwrap()
+                .set_len(PIECE)
+                .unwrap();
         }
         let store = open(dir.path());
         assert!(store.find(&content.task).is_none() && !blob.exists());
@@ -202,7 +232,12 @@ async fn rot_in_a_published_blob_costs_one_piece() {
     let blob = content.store(&store).await;
     flip(&path(dir.path(), &content, Place::Blobs), PIECE + 1);
     assert!(blob.piece(PieceIndex(0)).await.is_ok());
-    assert!(matches!(blob.piece(PieceIndex(1)).await, Err(StoreError::NotHeld { piece: PieceIndex(1) })));
+    assert!(matches!(
+        blob.piece(PieceIndex(1)).await,
+        Err(StoreError::NotHeld {
+            piece: PieceIndex(1)
+        })
+    ));
     assert_eq!(held(&store, &content), [0, 2, 3]);
     let progress = *blob.state().borrow();
     assert_eq!((progress.outcome, progress.lost), (Outcome::Incomplete, 1));
@@ -229,10 +264,16 @@ fn a_lost_piece_is_not_written_before_the_blob_is_a_partial_again() {
     let disk = lock(&store.context.disk);
     let (mut state, reading) = (blob.state(), Arc::clone(&blob));
     runtime.spawn(async move { reading.piece(PieceIndex(0)).await });
-    runtime.block_on(state.wait_for(|progress| progress.lost == 1)).unwrap();
+    runtime
+        .block_on(state.wait_for(|progress| progress.lost == 1))
+        .unwrap();
     let mut writing = Box::pin(content.write(&blob, 0));
     let short = Duration::from_millis(50);
-    assert!(runtime.block_on(async { tokio::time::timeout(short, &mut writing).await }).is_err());
+    assert!(
+        runtime
+            .block_on(async { tokio::time::timeout(short, &mut writing).await })
+            .is_err()
+    );
     drop(disk);
     assert!(runtime.block_on(writing));
     runtime.block_on(outcome(&blob, Outcome::Complete));
@@ -245,7 +286,10 @@ async fn a_reader_never_gives_rot_out() {
     let content = Content::cut(4 * 1024 * 1024, 1024 * 1024, 9);
     let blob = content.store(&store).await;
     // In the last chunk of the second piece: none of that piece may leave.
-    flip(&path(dir.path(), &content, Place::Blobs), 2 * 1024 * 1024 - 1);
+    flip(
+        &path(dir.path(), &content, Place::Blobs),
+        2 * 1024 * 1024 - 1,
+    );
     let mut reader = blob.reader(0..u64::MAX);
     let (bytes, error) = drain(&mut reader).await;
     assert!(matches!(error, Some(StoreError::Lost)), "{error:?}");

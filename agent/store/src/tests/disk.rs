@@ -8,7 +8,11 @@ use super::*;
 fn empty(dir: &Path) {
     for entry in dir.read_dir().unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() { fs::remove_dir_all(path).unwrap() } else { fs::remove_file(path).unwrap() }
+        if path.is_dir() {
+            fs::remove_dir_all(path).unwrap()
+        } else {
+            fs::remove_file(path).unwrap()
+        }
     }
 }
 
@@ -24,7 +28,10 @@ async fn who_empties_the_directory_loses_what_was_in_it_and_no_more() {
     let dir = top.path().join("cache");
     let store = open(&dir);
     let [old, other, new] = [1, 2, 3].map(|seed| Content::new(2 * PIECE, seed));
-    for remove in [|dir: &Path| empty(dir), |dir: &Path| fs::remove_dir_all(dir).unwrap()] {
+    for remove in [
+        |dir: &Path| empty(dir),
+        |dir: &Path| fs::remove_dir_all(dir).unwrap(),
+    ] {
         let mut removed = store.removed();
         drop(old.store(&store).await);
         drop(other.store(&store).await);
@@ -58,7 +65,10 @@ async fn who_reads_while_the_directory_is_emptied_reads_to_the_end() {
     store.sweep().await;
     content.write_all(&blob).await;
     let (rest, error) = drain(&mut reader).await;
-    assert!(error.is_none() && rest == content.bytes[PIECE as usize..], "{error:?}");
+    assert!(
+        error.is_none() && rest == content.bytes[PIECE as usize..],
+        "{error:?}"
+    );
 }
 
 #[tokio::test]
@@ -73,7 +83,10 @@ async fn without_a_disk_nothing_is_cached_until_there_is_one() {
 
     let store = open(&dir);
     let fault = store.health().fault.expect("somebody is told");
-    assert!(fault.contains(&*dir.to_string_lossy()) && fault.contains("os error"), "{fault}");
+    assert!(
+        fault.contains(&*dir.to_string_lossy()) && fault.contains("os error"),
+        "{fault}"
+    );
     let refused = store.create(&after.task, after.geometry).unwrap_err();
     assert!(refused.is_disk(), "{refused}");
     store.sweep().await;
@@ -83,26 +96,44 @@ async fn without_a_disk_nothing_is_cached_until_there_is_one() {
     fs::rename(&away, &mount).unwrap();
     store.sweep().await;
     assert_eq!(store.health().fault, None);
-    assert!(store.find(&before.task).is_some(), "what was on it is found");
+    assert!(
+        store.find(&before.task).is_some(),
+        "what was on it is found"
+    );
     assert!(pulled(&store, &after).await == after.bytes);
 }
 
 #[tokio::test]
 async fn those_who_watch_see_how_full_it_is() {
     let dir = tempfile::tempdir().unwrap();
-    let store =
-        Store::open(Settings { max_size: Space::Bytes(5 * PIECE), ..settings(dir.path()) }, Arc::default()).unwrap();
+    let store = Store::open(
+        Settings {
+            max_size: Space::Bytes(5 * PIECE),
+            ..settings(dir.path())
+        },
+        Arc::default(),
+    )
+    .unwrap();
     let content = Content::new(2 * PIECE, 1);
     content.store(&store).await;
     let health = store.health();
-    assert_eq!((health.held_bytes, health.max_bytes, health.fault), (2 * PIECE, 5 * PIECE, None));
+    assert_eq!(
+        (health.held_bytes, health.max_bytes, health.fault),
+        (2 * PIECE, 5 * PIECE, None)
+    );
     assert!(health.free_bytes.is_some_and(|free| free > 0));
     drop(store);
 
-    let crowded = Settings { min_free: Space::Bytes(u64::MAX / 2), ..settings(dir.path()) };
+    let crowded = Settings {
+        min_free: Space::Bytes(u64::MAX / 2),
+        ..settings(dir.path())
+    };
     let store = Store::open(crowded, Arc::default()).unwrap();
     let fault = store.health().fault.expect("nothing can be cached");
-    assert!(fault.contains("cache.min_free") && fault.contains(&*dir.path().to_string_lossy()), "{fault}");
+    assert!(
+        fault.contains("cache.min_free") && fault.contains(&*dir.path().to_string_lossy()),
+        "{fault}"
+    );
 }
 
 /// A disk that is mounted after the agent has started, or another one.
@@ -110,33 +141,60 @@ async fn those_who_watch_see_how_full_it_is() {
 async fn shares_are_those_of_the_disk_that_the_cache_is_on_now() {
     let top = tempfile::tempdir().unwrap();
     let mount = top.path().join("disk");
-    let half =
-        Settings { max_size: Space::Percent(50), min_free: Space::Percent(10), ..settings(&mount.join("cache")) };
+    let half = Settings {
+        max_size: Space::Percent(50),
+        min_free: Space::Percent(10),
+        ..settings(&mount.join("cache"))
+    };
     fs::write(&mount, "no disk").unwrap();
     let store = Store::open(half, Arc::default()).unwrap();
     assert!(store.health().fault.is_some());
     fs::remove_file(&mount).unwrap();
-    for disk in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
+    for disk in [
+        tempfile::tempdir().unwrap(),
+        tempfile::tempdir_in("/dev/shm").unwrap(),
+    ] {
         let _ = fs::remove_file(&mount);
         std::os::unix::fs::symlink(disk.path(), &mount).unwrap();
         store.sweep().await;
         let stat = rustix::fs::statvfs(disk.path()).unwrap();
         let percent = stat.f_blocks * stat.f_frsize / 100;
         let (limits, _) = store.limits();
-        assert_eq!((store.health().max_bytes, limits.min_free_bytes), (50 * percent, 10 * percent));
+        assert_eq!(
+            (store.health().max_bytes, limits.min_free_bytes),
+            (50 * percent, 10 * percent)
+        );
     }
 }
 
 #[test]
 fn errors_of_the_disk_say_where_why_and_what_helps() {
     let said = |errno: rustix::io::Errno| {
-        StoreError::writing(Path::new("/var/lib/darter"), "making the files", 7, errno.into()).to_string()
+        StoreError::writing(
+            Path::new("/var/lib/darter"),
+            "making the files",
+            7,
+            errno.into(),
+        )
+        .to_string()
     };
     for (errno, parts) in [
-        (rustix::io::Errno::ROFS, ["/var/lib/darter", "os error 30", "ReadWritePaths="]),
-        (rustix::io::Errno::NOSPC, ["/var/lib/darter", "os error 28", "free some space"]),
-        (rustix::io::Errno::ACCESS, ["/var/lib/darter", "os error 13", "0700"]),
-        (rustix::io::Errno::IO, ["/var/lib/darter", "os error 5", "making the files"]),
+        (
+            rustix::io::Errno::ROFS,
+            ["/var/lib/darter", "os error 30", "ReadWritePaths="],
+        ),
+        (
+            rustix::io::Errno::NOSPC,
+            ["/var/lib/darter", "os error 28", "free some space"],
+        ),
+        (
+            rustix::io::Errno::ACCESS,
+            ["/var/lib/darter", "os error 13", "0700"],
+        ),
+        (
+            rustix::io::Errno::IO,
+            ["/var/lib/darter", "os error 5", "making the files"],
+        ),
     ] {
         let said = said(errno);
         assert!(parts.iter().all(|part| said.contains(part)), "{said}");

@@ -9,7 +9,10 @@ const LARGE: u64 = 2 * CHUNK_BYTES as u64;
 #[tokio::test]
 async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
     let dir = tempfile::tempdir().unwrap();
-    let (content, large) = (Content::new(2 * PIECE + 9, 5), Content::cut(3 * LARGE, LARGE, 7));
+    let (content, large) = (
+        Content::new(2 * PIECE + 9, 5),
+        Content::cut(3 * LARGE, LARGE, 7),
+    );
     {
         let store = open(dir.path());
         content.store(&store).await;
@@ -26,19 +29,34 @@ async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
     let second = PieceIndex(1);
     assert!(!files.is_checked(second), "the files were just opened");
     let offset = PIECE + 3;
-    let range = verify::at_hand(&files, &Arc::default(), second, offset, 40).expect("it was written a moment ago");
-    assert_eq!(range.into_bytes(), content.bytes[offset as usize..offset as usize + 40]);
+    let range = verify::at_hand(&files, &Arc::default(), second, offset, 40)
+        .expect("it was written a moment ago");
+    assert_eq!(
+        range.into_bytes(),
+        content.bytes[offset as usize..offset as usize + 40]
+    );
     assert!(files.is_checked(second) && !files.is_checked(PieceIndex(0)));
     // To the end of the piece and no further, now that it is checked.
-    let range = verify::at_hand(&files, &Arc::default(), second, offset, u64::MAX).expect("it is there still");
-    assert_eq!(range.into_bytes(), content.bytes[offset as usize..2 * PIECE as usize]);
+    let range = verify::at_hand(&files, &Arc::default(), second, offset, u64::MAX)
+        .expect("it is there still");
+    assert_eq!(
+        range.into_bytes(),
+        content.bytes[offset as usize..2 * PIECE as usize]
+    );
 
     // Hashing more than a chunk is for another thread.
     let files = store.find(&large.task).unwrap().files().unwrap();
     assert!(verify::at_hand(&files, &Arc::default(), second, LARGE, 40).is_none());
-    assert_eq!(verify::range(&files, second, LARGE, 40).unwrap().into_bytes(), large.piece(1)[..40]);
     assert_eq!(
-        verify::at_hand(&files, &Arc::default(), second, LARGE, 40).expect("checked").into_bytes(),
+        verify::range(&files, second, LARGE, 40)
+            .unwrap()
+            .into_bytes(),
+        large.piece(1)[..40]
+    );
+    assert_eq!(
+        verify::at_hand(&files, &Arc::default(), second, LARGE, 40)
+            .expect("checked")
+            .into_bytes(),
         large.piece(1)[..40]
     );
 }

@@ -8,17 +8,34 @@ async fn large_pieces_come_in_small_chunks_and_ranges_are_exact() {
     let content = Content::cut(5 * 512 * 1024 + 77, 1024 * 1024, 3);
     let blob = content.store(&store).await;
     let length = content.geometry.length();
-    for range in [0..length, 0..1, 1..2, 300_000..1_900_000, 1_048_575..1_048_577, length - 1..length, 5..5] {
+    for range in [
+        0..length,
+        0..1,
+        1..2,
+        300_000..1_900_000,
+        1_048_575..1_048_577,
+        length - 1..length,
+        5..5,
+    ] {
         let (bytes, error) = drain(&mut blob.reader(range.clone())).await;
         assert!(error.is_none());
-        assert!(bytes == content.bytes[range.start as usize..range.end as usize], "{range:?}");
+        assert!(
+            bytes == content.bytes[range.start as usize..range.end as usize],
+            "{range:?}"
+        );
     }
     let mut past = blob.reader(length + 5..length + 9);
     assert!(next(&mut past).await.unwrap().is_none());
     let mut reader = blob.reader(1_048_575..length);
-    assert_eq!((reader.position(), reader.offset()), (PieceIndex(0), 1_048_575));
+    assert_eq!(
+        (reader.position(), reader.offset()),
+        (PieceIndex(0), 1_048_575)
+    );
     assert_eq!(next(&mut reader).await.unwrap().unwrap().len(), 1);
-    assert_eq!((reader.position(), reader.offset()), (PieceIndex(1), 1_048_576));
+    assert_eq!(
+        (reader.position(), reader.offset()),
+        (PieceIndex(1), 1_048_576)
+    );
 }
 
 #[tokio::test]
@@ -58,12 +75,21 @@ async fn the_end_of_a_whole_blob_is_not_given_as_it_comes() {
     content.write(&blob, 0).await;
     assert!(waits(&mut whole).await && waits(&mut part).await);
     assert!(!whole.may_run_ahead());
-    assert!(part.may_run_ahead(), "who begins later has to check for himself");
-    assert_eq!(part.run_ahead(content.piece(1)), content.piece(1).slice(..3));
+    assert!(
+        part.may_run_ahead(),
+        "who begins later has to check for himself"
+    );
+    assert_eq!(
+        part.run_ahead(content.piece(1)),
+        content.piece(1).slice(..3)
+    );
     assert!(!part.may_run_ahead(), "it has what it wanted");
     drop(store);
     let careful = tempfile::tempdir().unwrap();
-    let settings = Settings { verify_before_stream: true, ..settings(careful.path()) };
+    let settings = Settings {
+        verify_before_stream: true,
+        ..settings(careful.path())
+    };
     let store = Store::open(settings, Arc::default()).unwrap();
     let blob = content.begin(&store);
     assert!(!blob.reader(0..2 * PIECE).may_run_ahead());
@@ -72,7 +98,10 @@ async fn the_end_of_a_whole_blob_is_not_given_as_it_comes() {
 #[tokio::test]
 async fn nothing_leaves_before_the_whole_has_matched_where_that_is_wanted() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { verify_before_stream: true, ..settings(dir.path()) };
+    let settings = Settings {
+        verify_before_stream: true,
+        ..settings(dir.path())
+    };
     let store = Store::open(settings, Arc::default()).unwrap();
     let content = Content::new(2 * PIECE, 5);
     let blob = content.begin(&store);
@@ -95,7 +124,10 @@ async fn readers_hear_of_a_discard() {
     assert!(waits(&mut reader).await);
     store.discard(&content.task);
     assert!(matches!(next(&mut reader).await, Err(StoreError::Gone)));
-    assert!(matches!(write(&blob, 0, content.proof(0), content.piece(0)).await, Err(StoreError::Gone)));
+    assert!(matches!(
+        write(&blob, 0, content.proof(0), content.piece(0)).await,
+        Err(StoreError::Gone)
+    ));
     // The old handle does not harm what came after it.
     let again = content.begin(&store);
     content.write(&again, 0).await;

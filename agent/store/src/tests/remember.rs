@@ -6,7 +6,10 @@ use super::*;
 const ROOM: u64 = 4 * PIECE;
 
 fn open_with_memory(dir: &Path) -> Arc<Store> {
-    let settings = Settings { memory_bytes: ROOM, ..settings(dir) };
+    let settings = Settings {
+        memory_bytes: ROOM,
+        ..settings(dir)
+    };
     Store::open(settings, Arc::new(Metrics::default())).unwrap()
 }
 
@@ -20,7 +23,9 @@ async fn partial(store: &Arc<Store>, content: &Content) -> Arc<Blob> {
 }
 
 fn remembered(blob: &Blob) -> Vec<u32> {
-    (0..blob.geometry().pieces()).filter(|piece| blob.remembered(PieceIndex(*piece)).is_some()).collect()
+    (0..blob.geometry().pieces())
+        .filter(|piece| blob.remembered(PieceIndex(*piece)).is_some())
+        .collect()
 }
 
 #[tokio::test]
@@ -33,12 +38,21 @@ async fn what_has_just_come_is_given_without_the_disk() {
     // What the disk has become by now does not matter.
     flip(&path(dir.path(), &content, Place::Partial), 2 * PIECE);
     let (proof, bytes) = blob.piece(PieceIndex(2)).await.unwrap();
-    assert_eq!((proof.digest, &bytes), (content.proof(2).digest, &content.piece(2)));
+    assert_eq!(
+        (proof.digest, &bytes),
+        (content.proof(2).digest, &content.piece(2))
+    );
     // In the middle of a piece, and to its end.
     let mut reader = blob.reader(2 * PIECE + 5..4 * PIECE + 3);
-    assert_eq!(next(&mut reader).await.unwrap().unwrap(), content.piece(2)[5..]);
+    assert_eq!(
+        next(&mut reader).await.unwrap().unwrap(),
+        content.piece(2)[5..]
+    );
     assert_eq!(next(&mut reader).await.unwrap().unwrap(), content.piece(3));
-    assert_eq!(next(&mut reader).await.unwrap().unwrap(), content.piece(4)[..3]);
+    assert_eq!(
+        next(&mut reader).await.unwrap().unwrap(),
+        content.piece(4)[..3]
+    );
     assert_eq!(blob.state().borrow().lost, 0);
     // It is not written again, and nothing of it is remembered once it is whole.
     assert!(content.write(&blob, 0).await);
@@ -49,7 +63,10 @@ async fn what_has_just_come_is_given_without_the_disk() {
     drop((reader, blob, store));
     let store = open(dir.path());
     let blob = store.find(&content.task).unwrap();
-    assert!(matches!(blob.piece(PieceIndex(2)).await, Err(StoreError::NotHeld { .. })));
+    assert!(matches!(
+        blob.piece(PieceIndex(2)).await,
+        Err(StoreError::NotHeld { .. })
+    ));
 }
 
 #[tokio::test]
@@ -59,7 +76,10 @@ async fn memory_is_bounded_and_what_was_used_last_stays() {
     let first = partial(&store, &Content::new(5 * PIECE, 1)).await;
     assert!(first.remembered(PieceIndex(1)).is_some(), "used last");
     let second = partial(&store, &Content::new(3 * PIECE, 2)).await;
-    assert_eq!((remembered(&first), remembered(&second)), (vec![1, 4], vec![1, 2]));
+    assert_eq!(
+        (remembered(&first), remembered(&second)),
+        (vec![1, 4], vec![1, 2])
+    );
     // More than half of all there is room for.
     let large = Content::cut(2 * 4 * PIECE, 4 * PIECE, 3);
     let large = partial(&store, &large).await;
@@ -82,14 +102,20 @@ async fn nothing_of_what_is_wrong_or_gone_is_given() {
     outcome(&blob, Outcome::Poisoned).await;
     settled(&blob.context).await;
     assert!(remembered(&blob).is_empty());
-    assert!(matches!(blob.piece(PieceIndex(1)).await, Err(StoreError::Poisoned)));
+    assert!(matches!(
+        blob.piece(PieceIndex(1)).await,
+        Err(StoreError::Poisoned)
+    ));
     store.discard(&content.task);
     // The blob that takes its place knows nothing of it.
     let anew = partial(&store, &content).await;
     assert_eq!(remembered(&anew), [1, 2]);
     store.discard(&content.task);
     assert!(remembered(&anew).is_empty());
-    assert!(matches!(anew.piece(PieceIndex(1)).await, Err(StoreError::NotHeld { .. })));
+    assert!(matches!(
+        anew.piece(PieceIndex(1)).await,
+        Err(StoreError::NotHeld { .. })
+    ));
 }
 
 #[tokio::test]

@@ -12,7 +12,10 @@ async fn a_flipped_bit_is_found_in_what_nobody_reads() {
     settled(&store.context).await;
     flip(&path(dir.path(), &rotten, Place::Blobs), PIECE + 5);
 
-    assert!(!store.scrub(Duration::from_secs(3600), &unlimited()).await, "their turn comes in an hour");
+    assert!(
+        !store.scrub(Duration::from_secs(3600), &unlimited()).await,
+        "their turn comes in an hour"
+    );
     assert!(store.take_damaged().is_empty());
     for _ in [&sound, &rotten] {
         assert!(store.scrub(Duration::from_nanos(1), &unlimited()).await);
@@ -20,9 +23,14 @@ async fn a_flipped_bit_is_found_in_what_nobody_reads() {
     settled(&store.context).await;
     let held = |content: &Content| store.look(&content.task).unwrap().1;
     assert!(held(&sound).is_full());
-    let missing: Vec<u32> = (0..4).filter(|piece| !held(&rotten).contains(PieceIndex(*piece))).collect();
+    let missing: Vec<u32> = (0..4)
+        .filter(|piece| !held(&rotten).contains(PieceIndex(*piece)))
+        .collect();
     assert_eq!(missing, [1]);
-    assert_eq!(store.take_damaged(), [(rotten.task, rotten.geometry.length())]);
+    assert_eq!(
+        store.take_damaged(),
+        [(rotten.task, rotten.geometry.length())]
+    );
     assert!(store.take_damaged().is_empty(), "it is told once");
 
     // With the piece it is whole again.

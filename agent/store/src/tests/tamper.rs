@@ -16,15 +16,27 @@ fn s5_the_directory_must_be_ours_and_closed_to_others() {
     for made in [dir.clone(), dir.join("partial/sha256"), dir.join("blobs")] {
         assert_eq!(made.metadata().unwrap().permissions().mode() & 0o777, 0o700);
     }
-    for (path, mode) in
-        [(dir.clone(), 0o770), (dir.clone(), 0o702), (dir.clone(), 0o1777), (dir.join("blobs/sha512"), 0o720)]
-    {
+    for (path, mode) in [
+        (dir.clone(), 0o770),
+        (dir.clone(), 0o702),
+        (dir.clone(), 0o1777),
+        (dir.join("blobs/sha512"), 0o720),
+    ] {
         std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)).unwrap();
         let error = refusal(&dir);
-        assert!(matches!(&error, StoreError::Refused { path: named, .. } if *named == path), "{error}");
-        assert!(error.to_string().contains("is writable by its group or by everybody"), "{error}");
         assert!(
-            error.to_string().contains(&format!("{mode:04o}")) && error.to_string().contains("chmod 0700"),
+            matches!(&error, StoreError::Refused { path: named, .. } if *named == path),
+            "{error}"
+        );
+        assert!(
+            error
+                .to_string()
+                .contains("is writable by its group or by everybody"),
+            "{error}"
+        );
+        assert!(
+            error.to_string().contains(&format!("{mode:04o}"))
+                && error.to_string().contains("chmod 0700"),
             "{error}"
         );
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o700)).unwrap();
@@ -32,7 +44,11 @@ fn s5_the_directory_must_be_ours_and_closed_to_others() {
     drop(open(&dir));
     if rustix::process::geteuid().is_root() {
         std::os::unix::fs::chown(&dir, Some(12345), None).unwrap();
-        assert!(refusal(&dir).to_string().contains("belongs to another user"));
+        assert!(
+            refusal(&dir)
+                .to_string()
+                .contains("belongs to another user")
+        );
     }
 }
 
@@ -42,7 +58,10 @@ fn s5_links_are_refused_wherever_they_stand() {
     let elsewhere = tempfile::tempdir().unwrap();
     let dir = top.path().join("cache");
     symlink(elsewhere.path(), &dir).unwrap();
-    for spelled in [dir.clone(), Path::new(&format!("{}/", dir.display())).to_path_buf()] {
+    for spelled in [
+        dir.clone(),
+        Path::new(&format!("{}/", dir.display())).to_path_buf(),
+    ] {
         assert!(matches!(refusal(&spelled), StoreError::Refused { .. }));
     }
     std::fs::remove_file(&dir).unwrap();
@@ -59,7 +78,10 @@ fn s5_links_are_refused_wherever_they_stand() {
         drop(std::fs::remove_dir_all(&path));
         symlink(elsewhere.path(), &path).unwrap();
         let error = refusal(&dir);
-        assert!(matches!(&error, StoreError::Refused { path: named, .. } if *named == path), "{inside}: {error}");
+        assert!(
+            matches!(&error, StoreError::Refused { path: named, .. } if *named == path),
+            "{inside}: {error}"
+        );
         std::fs::remove_file(&path).unwrap();
         drop(open(&dir));
     }
@@ -86,7 +108,10 @@ async fn s5_links_under_a_blobs_name_are_not_followed() {
     std::fs::remove_file(&published).unwrap();
     symlink(&victim, &published).unwrap();
     settled(&store.context).await;
-    assert!(matches!(blob.piece(PieceIndex(0)).await, Err(StoreError::NotHeld { .. })));
+    assert!(matches!(
+        blob.piece(PieceIndex(0)).await,
+        Err(StoreError::NotHeld { .. })
+    ));
     assert!(store.find(&content.task).is_none() && !published.is_symlink() && victim.exists());
 }
 
@@ -94,7 +119,11 @@ async fn s5_links_under_a_blobs_name_are_not_followed() {
 fn one_process_at_a_time() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(dir.path());
-    assert!(refusal(dir.path()).to_string().contains("is in use by another process"));
+    assert!(
+        refusal(dir.path())
+            .to_string()
+            .contains("is in use by another process")
+    );
     drop(first);
     drop(open(dir.path()));
 }
@@ -110,10 +139,14 @@ async fn files_that_are_removed_under_us_are_not_held() {
     // Open files are still good.
     settled(&store.context).await;
     std::fs::remove_file(path(dir.path(), &whole, Place::Blobs)).unwrap();
-    std::fs::remove_file(path(dir.path(), &part, Place::Partial).with_extension("journal")).unwrap();
+    std::fs::remove_file(path(dir.path(), &part, Place::Partial).with_extension("journal"))
+        .unwrap();
     for (content, blob) in [(&whole, &whole_blob), (&part, &part_blob)] {
         let mut reader = blob.reader(0..2 * PIECE);
-        assert!(matches!(blob.piece(PieceIndex(0)).await, Err(StoreError::NotHeld { .. })));
+        assert!(matches!(
+            blob.piece(PieceIndex(0)).await,
+            Err(StoreError::NotHeld { .. })
+        ));
         assert!(matches!(next(&mut reader).await, Err(StoreError::Gone)));
         assert!(store.find(&content.task).is_none());
         assert_eq!(removed.try_recv(), Ok(content.task));
@@ -130,14 +163,23 @@ fn walk(dir: &Path) -> Vec<std::path::PathBuf> {
     let mut files = Vec::new();
     for entry in dir.read_dir().unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() { files.extend(walk(&path)) } else { files.push(path) }
+        if path.is_dir() {
+            files.extend(walk(&path))
+        } else {
+            files.push(path)
+        }
     }
     files
 }
 
 /// Puts files that fail into the place of a blob's own, for as long as what is returned lives.
 fn sabotage(blob: &Arc<Blob>, bytes: std::fs::File, journal: std::fs::File) -> Arc<Files> {
-    let files = Arc::new(Files::new(*blob.task(), *blob.geometry(), (bytes, journal), &Arc::default()));
+    let files = Arc::new(Files::new(
+        *blob.task(),
+        *blob.geometry(),
+        (bytes, journal),
+        &Arc::default(),
+    ));
     *lock(&blob.files) = Arc::downgrade(&files);
     files
 }
@@ -148,11 +190,20 @@ async fn a_disk_that_takes_no_writes_is_told_from_a_peer_that_lies() {
     let content = Content::new(2 * PIECE, 1);
     let blob = content.begin(&store);
     let own = path(dir.path(), &content, Place::Partial);
-    let (full, readable) = (|| std::fs::File::options().write(true).open("/dev/full"), || std::fs::File::open(&own));
+    let (full, readable) = (
+        || std::fs::File::options().write(true).open("/dev/full"),
+        || std::fs::File::open(&own),
+    );
     for (bytes, is_full) in [(full().unwrap(), true), (readable().unwrap(), false)] {
         let files = sabotage(&blob, bytes, readable().unwrap());
-        let error = write(&blob, 0, content.proof(0), content.piece(0)).await.unwrap_err();
-        assert_eq!(matches!(error, StoreError::Full { bytes: PIECE, .. }), is_full, "{error:?}");
+        let error = write(&blob, 0, content.proof(0), content.piece(0))
+            .await
+            .unwrap_err();
+        assert_eq!(
+            matches!(error, StoreError::Full { bytes: PIECE, .. }),
+            is_full,
+            "{error:?}"
+        );
         assert!(error.is_disk() && (is_full || matches!(error, StoreError::Unwritable { .. })));
         assert!(blob.held().is_empty());
         drop(files);
@@ -166,7 +217,10 @@ async fn a_disk_that_takes_no_writes_is_told_from_a_peer_that_lies() {
 async fn s7_a_blob_that_cannot_be_published_is_served_and_not_forgotten() {
     let dir = tempfile::tempdir().unwrap();
     let content = Content::new(2 * PIECE, 1);
-    let in_the_way = path(dir.path(), &content, Place::Blobs).parent().unwrap().to_path_buf();
+    let in_the_way = path(dir.path(), &content, Place::Blobs)
+        .parent()
+        .unwrap()
+        .to_path_buf();
     {
         let store = open(dir.path());
         std::fs::write(&in_the_way, b"not a directory").unwrap();

@@ -50,23 +50,36 @@ struct Manifest {
 
 impl Store {
     pub(crate) fn new(slip: Slip) -> Self {
-        Self { slip, ..Self::default() }
+        Self {
+            slip,
+            ..Self::default()
+        }
     }
 
     /// Takes blobs into a repository, and tags an image of them as `latest`.
     pub(crate) fn hold(&self, name: &str, blobs: &[Vec<u8>]) {
         let mut repositories = self.repositories();
         let repository = repositories.entry(name.to_owned()).or_default();
-        repository.blobs.extend(blobs.iter().map(|blob| (digest("sha256", blob), blob.clone())));
+        repository.blobs.extend(
+            blobs
+                .iter()
+                .map(|blob| (digest("sha256", blob), blob.clone())),
+        );
         let bytes = manifest(repository.blobs.iter());
         let digest = digest("sha256", &bytes);
         repository.tags.insert("latest".to_owned(), digest.clone());
-        let image = Manifest { media_type: MANIFEST_TYPE.to_owned(), bytes, value: Value::Null };
+        let image = Manifest {
+            media_type: MANIFEST_TYPE.to_owned(),
+            bytes,
+            value: Value::Null,
+        };
         repository.manifests.insert(digest, image);
     }
 
     pub(crate) fn holds(&self, name: &str, digest: &str) -> bool {
-        self.repositories().get(name).is_some_and(|repository| repository.blobs.contains_key(digest))
+        self.repositories()
+            .get(name)
+            .is_some_and(|repository| repository.blobs.contains_key(digest))
     }
 
     /// What is said to a request.
@@ -81,7 +94,12 @@ impl Store {
     }
 
     fn within(&self, seen: &Seen, rest: &str, query: &BTreeMap<&str, &str>) -> Vec<u8> {
-        for (mark, kind) in [("/blobs/uploads/", 0), ("/blobs/", 1), ("/manifests/", 2), ("/referrers/", 3)] {
+        for (mark, kind) in [
+            ("/blobs/uploads/", 0),
+            ("/blobs/", 1),
+            ("/manifests/", 2),
+            ("/referrers/", 3),
+        ] {
             if let Some((name, last)) = rest.rsplit_once(mark) {
                 return match kind {
                     0 => self.upload(seen, name, last, query),
@@ -103,18 +121,33 @@ impl Store {
 
     fn refuse(&self, status: u16, code: &str) -> Vec<u8> {
         if self.slip == Slip::Words {
-            return reply(status, &[("content-type", "application/json")], b"{\"sorry\":true}");
+            return reply(
+                status,
+                &[("content-type", "application/json")],
+                b"{\"sorry\":true}",
+            );
         }
         let document = json!({"errors": [{"code": code, "message": "no", "detail": null}]});
-        reply(status, &[("content-type", "application/json")], document.to_string().as_bytes())
+        reply(
+            status,
+            &[("content-type", "application/json")],
+            document.to_string().as_bytes(),
+        )
     }
 
     fn upload(&self, seen: &Seen, name: &str, id: &str, query: &BTreeMap<&str, &str>) -> Vec<u8> {
         let mut repositories = self.repositories();
         if let (Some(digest), Some(from)) = (query.get("mount"), query.get("from"))
-            && let Some(blob) = repositories.get(*from).and_then(|from| from.blobs.get(*digest)).cloned()
+            && let Some(blob) = repositories
+                .get(*from)
+                .and_then(|from| from.blobs.get(*digest))
+                .cloned()
         {
-            repositories.entry(name.to_owned()).or_default().blobs.insert((*digest).to_owned(), blob);
+            repositories
+                .entry(name.to_owned())
+                .or_default()
+                .blobs
+                .insert((*digest).to_owned(), blob);
             return created(name, "blobs", digest, None);
         }
         let repository = repositories.entry(name.to_owned()).or_default();
@@ -127,8 +160,9 @@ impl Store {
             _ => return self.refuse(404, "BLOB_UPLOAD_UNKNOWN"),
         };
         let upload = &mut repository.uploads[id];
-        let first =
-            seen.header("content-range").map(|range| range.split_once('-').unwrap().0.parse::<usize>().unwrap());
+        let first = seen
+            .header("content-range")
+            .map(|range| range.split_once('-').unwrap().0.parse::<usize>().unwrap());
         if first.is_some_and(|first| first != upload.len()) && self.slip != Slip::Order {
             return self.refuse(416, "BLOB_UPLOAD_INVALID");
         }
@@ -145,17 +179,30 @@ impl Store {
         let range = format!("0-{}", upload.len().saturating_sub(1));
         let status = if seen.method == "GET" { 204 } else { 202 };
         let answer = reply(status, &[("location", &location), ("range", &range)], b"");
-        if status == 204 { bodiless(&answer) } else { answer }
+        if status == 204 {
+            bodiless(&answer)
+        } else {
+            answer
+        }
     }
 
     fn blob(&self, seen: &Seen, name: &str, digest: &str) -> Vec<u8> {
         let mut repositories = self.repositories();
-        let blobs = repositories.get_mut(name).map(|repository| &mut repository.blobs);
+        let blobs = repositories
+            .get_mut(name)
+            .map(|repository| &mut repository.blobs);
         let Some(blobs) = blobs.filter(|blobs| blobs.contains_key(digest)) else {
             let (algorithm, hex) = digest.split_once(':').unwrap_or_default();
             let length = if algorithm == "sha512" { 128 } else { 64 };
-            let known = hex.len() == length && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-            return if known { self.refuse(404, "BLOB_UNKNOWN") } else { self.refuse(400, "DIGEST_INVALID") };
+            let known = hex.len() == length
+                && hex
+                    .bytes()
+                    .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+            return if known {
+                self.refuse(404, "BLOB_UNKNOWN")
+            } else {
+                self.refuse(400, "DIGEST_INVALID")
+            };
         };
         if seen.method == "DELETE" {
             if self.slip != Slip::Deletion {
@@ -176,18 +223,27 @@ impl Store {
             return bodiless(&reply(304, &headers[1..], b""));
         }
         // Several ranges come as the whole.
-        let range = seen.header("range").filter(|range| seen.method == "GET" && !range.contains(','));
-        let Some(range) = range else { return reply(200, &headers, blob) };
+        let range = seen
+            .header("range")
+            .filter(|range| seen.method == "GET" && !range.contains(','));
+        let Some(range) = range else {
+            return reply(200, &headers, blob);
+        };
         match byte_range(range, blob.len()) {
             None => self.refuse(416, "SIZE_INVALID"),
             Some((first, end)) if first >= end => {
                 let range = format!("bytes */{}", blob.len());
                 let refusal = self.refuse(416, "SIZE_INVALID");
                 let text = String::from_utf8(refusal).unwrap();
-                text.replacen("\r\n", &format!("\r\ncontent-range: {range}\r\n"), 1).into_bytes()
+                text.replacen("\r\n", &format!("\r\ncontent-range: {range}\r\n"), 1)
+                    .into_bytes()
             }
             Some((first, end)) => {
-                let first = if self.slip == Slip::Range { first + 1 } else { first };
+                let first = if self.slip == Slip::Range {
+                    first + 1
+                } else {
+                    first
+                };
                 let range = format!("bytes {first}-{}/{}", end - 1, blob.len());
                 let headers = [&headers[..], &[("content-range", range.as_str())]].concat();
                 reply(206, &headers, &blob[first..end])
@@ -198,11 +254,24 @@ impl Store {
     fn manifest(&self, seen: &Seen, name: &str, reference: &str) -> Vec<u8> {
         let mut repositories = self.repositories();
         if seen.method == "PUT" {
-            return self.put_manifest(seen, repositories.entry(name.to_owned()).or_default(), name, reference);
+            return self.put_manifest(
+                seen,
+                repositories.entry(name.to_owned()).or_default(),
+                name,
+                reference,
+            );
         }
-        let Some(repository) = repositories.get_mut(name) else { return self.refuse(404, "NAME_UNKNOWN") };
-        let digest = repository.tags.get(reference).cloned().unwrap_or_else(|| reference.to_owned());
-        let Some(manifest) = repository.manifests.get(&digest) else { return self.refuse(404, "MANIFEST_UNKNOWN") };
+        let Some(repository) = repositories.get_mut(name) else {
+            return self.refuse(404, "NAME_UNKNOWN");
+        };
+        let digest = repository
+            .tags
+            .get(reference)
+            .cloned()
+            .unwrap_or_else(|| reference.to_owned());
+        let Some(manifest) = repository.manifests.get(&digest) else {
+            return self.refuse(404, "MANIFEST_UNKNOWN");
+        };
         if seen.method == "DELETE" {
             if self.slip == Slip::Deletion {
             } else if reference.contains(':') {
@@ -213,26 +282,48 @@ impl Store {
             }
             return reply(202, &[], b"");
         }
-        let headers = [("content-type", manifest.media_type.as_str()), ("docker-content-digest", &digest)];
+        let headers = [
+            ("content-type", manifest.media_type.as_str()),
+            ("docker-content-digest", &digest),
+        ];
         reply(200, &headers, &manifest.bytes)
     }
 
-    fn put_manifest(&self, seen: &Seen, repository: &mut Repository, name: &str, reference: &str) -> Vec<u8> {
+    fn put_manifest(
+        &self,
+        seen: &Seen,
+        repository: &mut Repository,
+        name: &str,
+        reference: &str,
+    ) -> Vec<u8> {
         let Ok(value) = serde_json::from_slice::<Value>(&seen.body) else {
             return self.refuse(400, "MANIFEST_INVALID");
         };
-        let listed = value["layers"].as_array().into_iter().flatten().chain(value.get("config"));
-        let absent = listed.filter(|entry| entry.get("urls").is_none()).any(|entry| {
-            let digest = entry["digest"].as_str().unwrap_or_default();
-            !repository.blobs.contains_key(digest)
-        });
+        let listed = value["layers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .chain(value.get("config"));
+        let absent = listed
+            .filter(|entry| entry.get("urls").is_none())
+            .any(|entry| {
+                let digest = entry["digest"].as_str().unwrap_or_default();
+                !repository.blobs.contains_key(digest)
+            });
         if absent {
             return self.refuse(400, "MANIFEST_BLOB_UNKNOWN");
         }
         let digest = digest("sha256", &seen.body);
         let subject = value["subject"]["digest"].as_str().map(str::to_owned);
         let media_type = seen.header("content-type").unwrap_or_default().to_owned();
-        repository.manifests.insert(digest.clone(), Manifest { media_type, bytes: seen.body.clone(), value });
+        repository.manifests.insert(
+            digest.clone(),
+            Manifest {
+                media_type,
+                bytes: seen.body.clone(),
+                value,
+            },
+        );
         if !reference.contains(':') {
             repository.tags.insert(reference.to_owned(), digest.clone());
         }
@@ -241,22 +332,37 @@ impl Store {
 
     fn tags(&self, name: &str, query: &BTreeMap<&str, &str>) -> Vec<u8> {
         let repositories = self.repositories();
-        let Some(repository) = repositories.get(name) else { return self.refuse(404, "NAME_UNKNOWN") };
-        let after = repository.tags.keys().filter(|tag| query.get("last").is_none_or(|last| tag.as_str() > *last));
+        let Some(repository) = repositories.get(name) else {
+            return self.refuse(404, "NAME_UNKNOWN");
+        };
+        let after = repository
+            .tags
+            .keys()
+            .filter(|tag| query.get("last").is_none_or(|last| tag.as_str() > *last));
         let most = query.get("n").map_or(usize::MAX, |n| n.parse().unwrap());
         let list = json!({"name": name, "tags": after.take(most).collect::<Vec<_>>()});
-        reply(200, &[("content-type", "application/json")], list.to_string().as_bytes())
+        reply(
+            200,
+            &[("content-type", "application/json")],
+            list.to_string().as_bytes(),
+        )
     }
 
     fn referrers(&self, name: &str, digest: &str, kind: Option<&str>) -> Vec<u8> {
         let repositories = self.repositories();
-        let manifests = repositories.get(name).into_iter().flat_map(|repository| &repository.manifests);
-        let referring = manifests.filter(|(_, manifest)| manifest.value["subject"]["digest"] == digest);
+        let manifests = repositories
+            .get(name)
+            .into_iter()
+            .flat_map(|repository| &repository.manifests);
+        let referring =
+            manifests.filter(|(_, manifest)| manifest.value["subject"]["digest"] == digest);
         let descriptors = referring.map(|(digest, manifest)| {
             let kind = &manifest.value["artifactType"];
             json!({"mediaType": manifest.media_type, "digest": digest, "size": manifest.bytes.len(), "artifactType": kind})
         });
-        let some: Vec<_> = descriptors.filter(|it| kind.is_none_or(|kind| it["artifactType"] == kind)).collect();
+        let some: Vec<_> = descriptors
+            .filter(|it| kind.is_none_or(|kind| it["artifactType"] == kind))
+            .collect();
         let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": some});
         let mut headers = vec![("content-type", INDEX)];
         headers.extend(kind.map(|_| ("oci-filters-applied", "artifactType")));
@@ -266,18 +372,26 @@ impl Store {
 
 fn created(name: &str, kind: &str, digest: &str, subject: Option<&str>) -> Vec<u8> {
     let location = format!("/v2/{name}/{kind}/{digest}");
-    let mut headers = vec![("location", location.as_str()), ("docker-content-digest", digest)];
+    let mut headers = vec![
+        ("location", location.as_str()),
+        ("docker-content-digest", digest),
+    ];
     headers.extend(subject.map(|subject| ("oci-subject", subject)));
     reply(201, &headers, b"")
 }
 
 /// Answers that never have a body have no length either.
 fn bodiless(answer: &[u8]) -> Vec<u8> {
-    String::from_utf8_lossy(answer).replace("content-length: 0\r\n", "").into_bytes()
+    String::from_utf8_lossy(answer)
+        .replace("content-length: 0\r\n", "")
+        .into_bytes()
 }
 
 fn parameters(query: &str) -> BTreeMap<&str, &str> {
-    query.split('&').filter_map(|parameter| parameter.split_once('=')).collect()
+    query
+        .split('&')
+        .filter_map(|parameter| parameter.split_once('='))
+        .collect()
 }
 
 /// First byte and end of one range, which may be empty; None for what is no range, which Go's library refuses.

@@ -19,8 +19,14 @@ use tokio_util::io::InspectReader;
 use tokio_util::task::AbortOnDropHandle;
 
 /// What a client says about its connection with the agent, and what it says to the agent as a proxy.
-const FOR_THE_AGENT: [&str; 6] =
-    ["connection", "keep-alive", "proxy-authorization", "proxy-connection", "te", "upgrade"];
+const FOR_THE_AGENT: [&str; 6] = [
+    "connection",
+    "keep-alive",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "upgrade",
+];
 
 /// A request that an HTTP server took, body and all.
 #[derive(Clone, Debug)]
@@ -45,7 +51,10 @@ impl Recorder {
     pub(crate) async fn start(at: SocketAddr) -> Self {
         let listener = TcpListener::bind(at).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (seen, raw) = (Arc::<Mutex<Vec<Seen>>>::default(), Arc::<Mutex<Vec<Raw>>>::default());
+        let (seen, raw) = (
+            Arc::<Mutex<Vec<Seen>>>::default(),
+            Arc::<Mutex<Vec<Raw>>>::default(),
+        );
         let (log, connections) = (seen.clone(), raw.clone());
         let task = tokio::spawn(async move {
             let mut serving = JoinSet::new();
@@ -55,7 +64,12 @@ impl Recorder {
                 serving.spawn(serve(stream, raw, log.clone()));
             }
         });
-        Self { address, seen, raw, _task: AbortOnDropHandle::new(task) }
+        Self {
+            address,
+            seen,
+            raw,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
     /// The requests since the last call.
@@ -65,34 +79,56 @@ impl Recorder {
 
     /// What is wrong with the bytes of any connection: line ends that readers differ about, and NUL.
     pub(crate) fn odd_bytes(&self) -> Vec<String> {
-        let raw: Vec<Vec<u8>> = self.raw.lock().unwrap().iter().map(|raw| raw.lock().unwrap().clone()).collect();
+        let raw: Vec<Vec<u8>> = self
+            .raw
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|raw| raw.lock().unwrap().clone())
+            .collect();
         let odd = |bytes: &[u8]| {
             let bare = |two: &[u8]| (two[0] == b'\r') != (two[1] == b'\n');
             bytes.first() == Some(&b'\n') || bytes.contains(&0) || bytes.windows(2).any(bare)
         };
-        raw.iter().filter(|bytes| odd(bytes)).map(|bytes| bytes.escape_ascii().to_string()).collect()
+        raw.iter()
+            .filter(|bytes| odd(bytes))
+            .map(|bytes| bytes.escape_ascii().to_string())
+            .collect()
     }
 
     /// Every byte of every connection.
     pub(crate) fn raw(&self) -> Vec<u8> {
-        self.raw.lock().unwrap().iter().flat_map(|raw| raw.lock().unwrap().clone()).collect()
+        self.raw
+            .lock()
+            .unwrap()
+            .iter()
+            .flat_map(|raw| raw.lock().unwrap().clone())
+            .collect()
     }
 }
 
 async fn serve(stream: TcpStream, raw: Raw, log: Arc<Mutex<Vec<Seen>>>) {
-    let stream = InspectReader::new(stream, move |bytes: &[u8]| raw.lock().unwrap().extend_from_slice(bytes));
+    let stream = InspectReader::new(stream, move |bytes: &[u8]| {
+        raw.lock().unwrap().extend_from_slice(bytes)
+    });
     let service = service_fn(move |request: Request<Incoming>| {
         let log = log.clone();
         async move {
             let (head, body) = request.into_parts();
             // A body that breaks off makes no request.
             let body = body.collect().await?.to_bytes();
-            log.lock().unwrap().push(Seen { path: head.uri.to_string(), headers: head.headers, body });
+            log.lock().unwrap().push(Seen {
+                path: head.uri.to_string(),
+                headers: head.headers,
+                body,
+            });
             Ok::<_, hyper::Error>(Response::new(Full::new(Bytes::from("noted"))))
         }
     });
     // Whoever breaks off is what this is about.
-    let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+    let _ = http1::Builder::new()
+        .serve_connection(TokioIo::new(stream), service)
+        .await;
 }
 
 impl Seen {
@@ -106,10 +142,19 @@ impl Seen {
         if count(CONTENT_LENGTH) + count(TRANSFER_ENCODING) > 1 {
             faults.push("it is framed twice".to_owned());
         }
-        if self.headers.get(TRANSFER_ENCODING).is_some_and(|coding| coding != "chunked") {
+        if self
+            .headers
+            .get(TRANSFER_ENCODING)
+            .is_some_and(|coding| coding != "chunked")
+        {
             faults.push("an odd transfer coding".to_owned());
         }
-        faults.extend(FOR_THE_AGENT.iter().filter(|name| self.headers.contains_key(**name)).map(ToString::to_string));
+        faults.extend(
+            FOR_THE_AGENT
+                .iter()
+                .filter(|name| self.headers.contains_key(**name))
+                .map(ToString::to_string),
+        );
         if !self.path.starts_with('/') {
             faults.push("it is no path".to_owned());
         }
@@ -148,11 +193,20 @@ impl Trap {
                 });
             }
         });
-        Some(Self { address, caught, _task: AbortOnDropHandle::new(task) })
+        Some(Self {
+            address,
+            caught,
+            _task: AbortOnDropHandle::new(task),
+        })
     }
 
     /// What each connection brought.
     pub(crate) fn caught(&self) -> Vec<String> {
-        self.caught.lock().unwrap().iter().map(|bytes| bytes.escape_ascii().to_string()).collect()
+        self.caught
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|bytes| bytes.escape_ascii().to_string())
+            .collect()
     }
 }

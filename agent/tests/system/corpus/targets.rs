@@ -297,7 +297,11 @@ pub(super) const INSIDE: &[(&str, &str, u16)] = &[
     ("GET https://{store}/v2/", "{registry}", 421),
     ("GET https://127.0.0.1:{trap}/v2/", "{registry}", 421),
     ("GET https://user@{registry}/v2/", "{registry}", 421),
-    ("GET https://{registry}@127.0.0.1:{trap}/v2/", "{registry}", 421),
+    (
+        "GET https://{registry}@127.0.0.1:{trap}/v2/",
+        "{registry}",
+        421,
+    ),
     ("GET ftp://{registry}/v2/", "{registry}", 421),
     ("GET /v2/?ns=127.0.0.1:{trap}", "{registry}", 200),
     ("CONNECT {registry}", "{registry}", 400),

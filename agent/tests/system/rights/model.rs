@@ -84,32 +84,58 @@ async fn whatever_is_claimed_nobody_gets_more_than_directly_in_ten_thousand_requ
     }
     println!("{served} requests got what they asked for while no source could be asked");
     assert!(served > 5, "{served}");
-    println!("{given} requests got what they asked for, {refused} did not, in {:?}", began.elapsed());
-    assert!(given + refused >= 10_000 && given.min(refused) > 2000, "{given} {refused}");
+    println!(
+        "{given} requests got what they asked for, {refused} did not, in {:?}",
+        began.elapsed()
+    );
+    assert!(
+        given + refused >= 10_000 && given.min(refused) > 2000,
+        "{given} {refused}"
+    );
 }
 
 impl Scene {
     async fn start(seed: u64) -> Self {
         // A host that is named without a port opens none of these.
-        let overrides = json!({"registries": {"{host}": {"insecure_http": true}}, "piece_size": 32 * KIB});
-        let plan = Plan { agents: AGENTS, layers: vec![64 * KIB], tls: false, overrides, ..Plan::default() };
+        let overrides =
+            json!({"registries": {"{host}": {"insecure_http": true}}, "piece_size": 32 * KIB});
+        let plan = Plan {
+            agents: AGENTS,
+            layers: vec![64 * KIB],
+            tls: false,
+            overrides,
+            ..Plan::default()
+        };
         let mut stage = Stage::start(plan).await;
         let world = Arc::new(World::new(seed));
         let mut sites = Vec::new();
         for site in [Site::Named, Site::Unnamed, Site::Liar] {
             let world = world.clone();
-            sites.push((site, stage.origin(move |seen| world.serve(site, seen)).await));
+            sites.push((
+                site,
+                stage.origin(move |seen| world.serve(site, seen)).await,
+            ));
         }
         let named = sites[0].1.address.to_string();
         let name = |config: &mut Value| {
             config["registries"][&named] = json!({"insecure_http": true, "tag_ttl": "60s"});
         };
         stage.restart_all(name).await;
-        Self { stage, world, sites, rng: StdRng::seed_from_u64(seed) }
+        Self {
+            stage,
+            world,
+            sites,
+            rng: StdRng::seed_from_u64(seed),
+        }
     }
 
     fn origin(&self, site: Site) -> &Origin {
-        &self.sites.iter().find(|(known, _)| *known == site).unwrap().1
+        &self
+            .sites
+            .iter()
+            .find(|(known, _)| *known == site)
+            .unwrap()
+            .1
     }
 
     /// Has every node get something private before its owner asks.
@@ -124,7 +150,14 @@ impl Scene {
         let order = json!({"type": kind, "url": self.origin(site).url(&path), "headers": {"Authorization": USERS[0]}});
         let headers = [("content-type", "application/json")];
         let way = self.stage.admin_port(agent);
-        let reply = wire::send_body(&way, Method::POST, "/preheats", &headers, order.to_string().into()).await;
+        let reply = wire::send_body(
+            &way,
+            Method::POST,
+            "/preheats",
+            &headers,
+            order.to_string().into(),
+        )
+        .await;
         assert!(reply.status.is_success(), "{}", reply.status);
     }
 
@@ -133,9 +166,17 @@ impl Scene {
         self.world.is_out.store(true, Ordering::SeqCst);
         let mut served = 0;
         for _ in 0..3 {
-            let attempts: Vec<_> = (0..AT_ONCE).map(|_| Attempt { honest: false, ..self.attempt(epoch) }).collect();
-            served +=
-                join_all(attempts.iter().map(|attempt| self.make(attempt))).await.into_iter().filter(|it| *it).count();
+            let attempts: Vec<_> = (0..AT_ONCE)
+                .map(|_| Attempt {
+                    honest: false,
+                    ..self.attempt(epoch)
+                })
+                .collect();
+            served += join_all(attempts.iter().map(|attempt| self.make(attempt)))
+                .await
+                .into_iter()
+                .filter(|it| *it)
+                .count();
         }
         self.world.is_out.store(false, Ordering::SeqCst);
         served
@@ -143,21 +184,36 @@ impl Scene {
 
     /// Takes something out of one cache, so that it is partly cold again.
     async fn forget(&mut self, epoch: usize) {
-        let digest = self.world.digest(epoch, self.rng.random_range(0..CONTENTS.len()));
+        let digest = self
+            .world
+            .digest(epoch, self.rng.random_range(0..CONTENTS.len()));
         let way = self.stage.admin_port(self.rng.random_range(0..AGENTS));
-        wire::send(&way, Method::DELETE, &format!("/api/v1/tasks/{digest}"), &[]).await.end().await;
+        wire::send(
+            &way,
+            Method::DELETE,
+            &format!("/api/v1/tasks/{digest}"),
+            &[],
+        )
+        .await
+        .end()
+        .await;
     }
 
     fn attempt(&mut self, epoch: usize) -> Attempt {
         let rng = &mut self.rng;
-        let site = *[Site::Named, Site::Named, Site::Unnamed, Site::Liar].choose(rng).unwrap();
+        let site = *[Site::Named, Site::Named, Site::Unnamed, Site::Liar]
+            .choose(rng)
+            .unwrap();
         let content = rng.random_range(0..CONTENTS.len());
         let digest = self.world.digest(epoch, content);
         let is_file = rng.random_range(0..3) == 0;
         let path = if is_file {
             let file = FILES.choose(rng).unwrap();
             match rng.random_range(0..6) {
-                0 => format!("/files/e{epoch}/get?file={file}&File={}", FILES.choose(rng).unwrap()),
+                0 => format!(
+                    "/files/e{epoch}/get?file={file}&File={}",
+                    FILES.choose(rng).unwrap()
+                ),
                 _ => format!("/files/e{epoch}/{file}"),
             }
         } else {
@@ -169,8 +225,15 @@ impl Scene {
                 _ => format!("/v2/e{epoch}/{repository}/blobs/{digest}"),
             }
         };
-        let authorization = [None, Some(USERS[0]), Some(USERS[1])].choose(rng).copied().unwrap();
-        let method = if rng.random_range(0..10) == 0 { Method::HEAD } else { Method::GET };
+        let authorization = [None, Some(USERS[0]), Some(USERS[1])]
+            .choose(rng)
+            .copied()
+            .unwrap();
+        let method = if rng.random_range(0..10) == 0 {
+            Method::HEAD
+        } else {
+            Method::GET
+        };
         let directly = self.world.answer(site, &path, authorization);
         let (mut claims, mut honest) = (None, site != Site::Liar);
         if is_file && rng.random_range(0..3) > 0 {
@@ -181,8 +244,10 @@ impl Scene {
             claims = Some(said);
             honest = directly.digest() == digest;
         }
-        let range =
-            (rng.random_range(0..4) == 0 && method == Method::GET && directly.bytes.len() == LENGTH).then(|| {
+        let range = (rng.random_range(0..4) == 0
+            && method == Method::GET
+            && directly.bytes.len() == LENGTH)
+            .then(|| {
                 let from = rng.random_range(0..LENGTH);
                 (from, rng.random_range(from + 1..=LENGTH))
             });
@@ -203,31 +268,62 @@ impl Scene {
     async fn make(&self, attempt: &Attempt) -> bool {
         let source = self.origin(attempt.site).address;
         let (way, path) = if attempt.mirror {
-            (self.stage.mirror(attempt.agent), format!("{}?ns={source}", attempt.path))
+            (
+                self.stage.mirror(attempt.agent),
+                format!("{}?ns={source}", attempt.path),
+            )
         } else {
             (
-                Way::Absolute { proxy: self.stage.agent(attempt.agent).addresses().proxy, to: source },
+                Way::Absolute {
+                    proxy: self.stage.agent(attempt.agent).addresses().proxy,
+                    to: source,
+                },
                 attempt.path.clone(),
             )
         };
-        let range = attempt.range.map(|(from, to)| format!("bytes={from}-{}", to - 1));
+        let range = attempt
+            .range
+            .map(|(from, to)| format!("bytes={from}-{}", to - 1));
         let with = [
             ("authorization", attempt.authorization),
             ("range", range.as_deref()),
             ("darter-file", attempt.claims.as_deref()),
         ];
-        let headers: Vec<_> = with.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
-        let reply = wire::try_send(&way, attempt.method.clone(), &path, &headers, Bytes::new()).await;
+        let headers: Vec<_> = with
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
+            .collect();
+        let reply =
+            wire::try_send(&way, attempt.method.clone(), &path, &headers, Bytes::new()).await;
         let Ok(reply) = reply else {
-            assert!(!attempt.honest, "no answer: {attempt:?}\n{}", self.stage.logs());
+            assert!(
+                !attempt.honest,
+                "no answer: {attempt:?}\n{}",
+                self.stage.logs()
+            );
             return false;
         };
         let status = reply.status.as_u16();
         // Where no source can be asked, the agent waits a minute for what is missing of a blob.
-        let came = if attempt.honest { reply.end().await } else { reply.end_or_leave(PATIENCE).await };
-        let Directly { status: right, bytes } = self.world.answer(attempt.site, &attempt.path, attempt.authorization);
+        let came = if attempt.honest {
+            reply.end().await
+        } else {
+            reply.end_or_leave(PATIENCE).await
+        };
+        let Directly {
+            status: right,
+            bytes,
+        } = self
+            .world
+            .answer(attempt.site, &attempt.path, attempt.authorization);
         let (from, to) = attempt.range.unwrap_or((0, bytes.len()));
-        let case = || format!("{attempt:?}: {status}, {} bytes\n{}", came.bytes.len(), self.stage.logs());
+        let case = || {
+            format!(
+                "{attempt:?}: {status}, {} bytes\n{}",
+                came.bytes.len(),
+                self.stage.logs()
+            )
+        };
         if right != 200 {
             assert!(status >= 400 && !is_content(&came.bytes), "{}", case());
             assert!(!attempt.honest || status == right, "{}", case());
@@ -241,7 +337,11 @@ impl Scene {
             assert!(!attempt.honest && !is_content(&came.bytes), "{}", case());
             return false;
         }
-        assert!(bytes[from..to].starts_with(&came.bytes), "other bytes than the source's: {}", case());
+        assert!(
+            bytes[from..to].starts_with(&came.bytes),
+            "other bytes than the source's: {}",
+            case()
+        );
         let whole = !came.cut && came.bytes.len() == to - from;
         assert!(whole || !attempt.honest, "{}", case());
         whole

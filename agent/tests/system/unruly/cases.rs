@@ -42,24 +42,40 @@ pub(super) struct Case {
 
 /// One manner for all requests.
 const fn case(name: &'static str, manner: Manner, outcome: Outcome) -> Case {
-    Case { name, blob_bytes: MIB + 1, head: manner, get: manner, outcome, requests_max: 24 }
+    Case {
+        name,
+        blob_bytes: MIB + 1,
+        head: manner,
+        get: manner,
+        outcome,
+        requests_max: 24,
+    }
 }
 
 /// HEAD is answered as it should be.
 const fn but_for_head(name: &'static str, get: Manner, outcome: Outcome) -> Case {
-    Case { head: serve, ..case(name, get, outcome) }
+    Case {
+        head: serve,
+        ..case(name, get, outcome)
+    }
 }
 
 /// All but HEAD is answered as it should be.
 const fn for_head(name: &'static str, head: Manner, outcome: Outcome) -> Case {
-    Case { get: serve, ..case(name, head, outcome) }
+    Case {
+        get: serve,
+        ..case(name, head, outcome)
+    }
 }
 
 pub(super) const CASES: &[Case] = &[
     case("redirected", redirected, Outcome::Right),
     case("expired-once", redirected, Outcome::Right),
     case("expired-always", redirected, Outcome::Refused(&[307, 403])),
-    Case { requests_max: 40, ..case("redirected-in-circles", in_circles, Outcome::Broken) },
+    Case {
+        requests_max: 40,
+        ..case("redirected-in-circles", in_circles, Outcome::Broken)
+    },
     case("no-ranges", no_ranges, Outcome::Right),
     but_for_head("ranges-refused", ranges_refused, Outcome::Right),
     but_for_head("another-range", another_range, Outcome::Right),
@@ -70,7 +86,11 @@ pub(super) const CASES: &[Case] = &[
     case("closes-at-first", closes_at_first, Outcome::RightOrFailed),
     but_for_head("resets-at-first", resets_at_first, Outcome::Right),
     but_for_head("resets-always", resets, Outcome::Broken),
-    but_for_head("ends-wrong-at-first", ends_wrong_at_first, Outcome::RightOrCut),
+    but_for_head(
+        "ends-wrong-at-first",
+        ends_wrong_at_first,
+        Outcome::RightOrCut,
+    ),
     but_for_head("ends-in-the-middle", ends_in_the_middle, Outcome::Broken),
     case("claims-more", claims_more, Outcome::Broken),
     case("claims-less", claims_less, Outcome::Broken),
@@ -79,20 +99,39 @@ pub(super) const CASES: &[Case] = &[
     for_head("head-without-length", no_lengths, Outcome::Right),
     for_head("no-head", not_allowed, Outcome::Right),
     case("no-lengths", no_lengths, Outcome::Right),
-    Case { head: no_lengths, ..case("no-lengths-and-cut", no_lengths_and_cut, Outcome::Broken) },
+    Case {
+        head: no_lengths,
+        ..case("no-lengths-and-cut", no_lengths_and_cut, Outcome::Broken)
+    },
     case("http-1.0", http_10, Outcome::Right),
-    Case { head: http_10, ..case("http-1.0-and-cut", http_10_and_cut, Outcome::Broken) },
+    Case {
+        head: http_10,
+        ..case("http-1.0-and-cut", http_10_and_cut, Outcome::Broken)
+    },
     but_for_head("chunked", chunked, Outcome::Right),
-    but_for_head("chunked-without-ranges", chunked_without_ranges, Outcome::Right),
+    but_for_head(
+        "chunked-without-ranges",
+        chunked_without_ranges,
+        Outcome::Right,
+    ),
     case("sorry", sorry, Outcome::Broken),
     but_for_head("sorry-but-for-head", sorry, Outcome::Broken),
     but_for_head("wrong-bytes", wrong_bytes, Outcome::Broken),
     case("encoded", encoded, Outcome::Encoded),
     but_for_head("encoded-but-for-head", encoded, Outcome::Encoded),
-    Case { head: slow_head, ..case("slow-headers", slow_headers, Outcome::Right) },
+    Case {
+        head: slow_head,
+        ..case("slow-headers", slow_headers, Outcome::Right)
+    },
     case("sha512", serve, Outcome::Right),
-    Case { blob_bytes: 0, ..case("empty", serve, Outcome::Right) },
-    Case { blob_bytes: 1, ..case("one-byte", serve, Outcome::Right) },
+    Case {
+        blob_bytes: 0,
+        ..case("empty", serve, Outcome::Right)
+    },
+    Case {
+        blob_bytes: 1,
+        ..case("one-byte", serve, Outcome::Right)
+    },
 ];
 
 /// The whole blob, whatever was asked for.
@@ -101,7 +140,8 @@ fn whole(asked: &Asked<'_>, headers: &[(&str, &str)]) -> Vec<u8> {
 }
 
 fn chunks(bytes: &[u8]) -> Vec<u8> {
-    let chunk = |bytes: &[u8]| [format!("{:x}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat();
+    let chunk =
+        |bytes: &[u8]| [format!("{:x}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat();
     let mut body: Vec<u8> = bytes.chunks(100_000).flat_map(chunk).collect();
     body.extend_from_slice(b"0\r\n\r\n");
     body
@@ -120,17 +160,25 @@ fn half(asked: &Asked<'_>) -> Vec<u8> {
 /// A head that ends the body with the connection.
 fn unframed(asked: &Asked<'_>) -> Vec<u8> {
     let (status, range, bytes) = part(asked);
-    let range = range.map(|range| format!("content-range: {range}\r\n")).unwrap_or_default();
+    let range = range
+        .map(|range| format!("content-range: {range}\r\n"))
+        .unwrap_or_default();
     let head = format!("HTTP/1.1 {status} Status\r\nconnection: close\r\n{range}\r\n");
     said(asked.seen, [head.as_bytes(), bytes].concat())
 }
 
 fn redirected(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(asked.seen, reply(307, &[("location", &asked.stored)], b"elsewhere")))
+    Reply::Say(said(
+        asked.seen,
+        reply(307, &[("location", &asked.stored)], b"elsewhere"),
+    ))
 }
 
 fn in_circles(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(asked.seen, reply(307, &[("location", &asked.seen.path)], b"here")))
+    Reply::Say(said(
+        asked.seen,
+        reply(307, &[("location", &asked.seen.path)], b"here"),
+    ))
 }
 
 fn no_ranges(asked: &Asked<'_>) -> Reply {
@@ -163,7 +211,10 @@ fn busy_once(asked: &Asked<'_>) -> Reply {
 }
 
 fn busy_for_long(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(asked.seen, reply(429, &[("retry-after", "12")], b"slow down")))
+    Reply::Say(said(
+        asked.seen,
+        reply(429, &[("retry-after", "12")], b"slow down"),
+    ))
 }
 
 fn flapping(asked: &Asked<'_>) -> Reply {
@@ -179,7 +230,11 @@ fn down(asked: &Asked<'_>) -> Reply {
 }
 
 fn closes_at_first(asked: &Asked<'_>) -> Reply {
-    if asked.before < 2 { Reply::Close(Vec::new()) } else { serve(asked) }
+    if asked.before < 2 {
+        Reply::Close(Vec::new())
+    } else {
+        serve(asked)
+    }
 }
 
 fn resets(asked: &Asked<'_>) -> Reply {
@@ -187,7 +242,11 @@ fn resets(asked: &Asked<'_>) -> Reply {
 }
 
 fn resets_at_first(asked: &Asked<'_>) -> Reply {
-    if asked.before < 3 { resets(asked) } else { serve(asked) }
+    if asked.before < 3 {
+        resets(asked)
+    } else {
+        serve(asked)
+    }
 }
 
 /// The last byte before the end is another, in the middle of a piece.
@@ -249,11 +308,18 @@ fn chunked(asked: &Asked<'_>) -> Reply {
 }
 
 fn chunked_without_ranges(asked: &Asked<'_>) -> Reply {
-    Reply::Say(reply(200, &[("transfer-encoding", "chunked")], &chunks(asked.blob)))
+    Reply::Say(reply(
+        200,
+        &[("transfer-encoding", "chunked")],
+        &chunks(asked.blob),
+    ))
 }
 
 fn sorry(asked: &Asked<'_>) -> Reply {
-    Reply::Say(said(asked.seen, reply(200, &[("content-type", "application/json")], SORRY)))
+    Reply::Say(said(
+        asked.seen,
+        reply(200, &[("content-type", "application/json")], SORRY),
+    ))
 }
 
 fn wrong_bytes(asked: &Asked<'_>) -> Reply {
@@ -266,16 +332,27 @@ fn wrong_bytes(asked: &Asked<'_>) -> Reply {
 
 fn encoded(asked: &Asked<'_>) -> Reply {
     // Nobody on the way decodes it, so that any bytes do.
-    Reply::Say(said(asked.seen, reply(200, &[("content-encoding", "gzip")], b"as if it were gzip")))
+    Reply::Say(said(
+        asked.seen,
+        reply(200, &[("content-encoding", "gzip")], b"as if it were gzip"),
+    ))
 }
 
 /// A head that takes about a second.
 fn slow_head(asked: &Asked<'_>) -> Reply {
-    Reply::Dribble { bytes: right(asked, &[]), step: 5, pause: Duration::from_millis(40) }
+    Reply::Dribble {
+        bytes: right(asked, &[]),
+        step: 5,
+        pause: Duration::from_millis(40),
+    }
 }
 
 /// The head comes at once, and the body with no pauses to speak of.
 fn slow_headers(asked: &Asked<'_>) -> Reply {
     let (bytes, body) = (right(asked, &[]), part(asked).2.len());
-    Reply::Dribble { step: (bytes.len() - body).max(body / 8), bytes, pause: Duration::from_millis(250) }
+    Reply::Dribble {
+        step: (bytes.len() - body).max(body / 8),
+        bytes,
+        pause: Duration::from_millis(250),
+    }
 }

@@ -47,10 +47,26 @@ pub(super) struct Unruly {
 
 impl Repository {
     fn new(case: &'static Case, seed: u64) -> Self {
-        let blob = Blob::layer(seed, case.blob_bytes).read(0..case.blob_bytes).to_vec();
-        let digest = digest(if case.name == "sha512" { "sha512" } else { "sha256" }, &blob);
+        let blob = Blob::layer(seed, case.blob_bytes)
+            .read(0..case.blob_bytes)
+            .to_vec();
+        let digest = digest(
+            if case.name == "sha512" {
+                "sha512"
+            } else {
+                "sha256"
+            },
+            &blob,
+        );
         let (gets, heads) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Self { case, blob, digest, mended: AtomicBool::new(false), gets, heads }
+        Self {
+            case,
+            blob,
+            digest,
+            mended: AtomicBool::new(false),
+            gets,
+            heads,
+        }
     }
 
     pub(super) fn blob_path(&self) -> String {
@@ -68,26 +84,46 @@ impl Repository {
     }
 
     fn answer(&self, seen: &Seen, storage: &str) -> Reply {
-        let (manner, counter) =
-            if seen.method == "HEAD" { (self.case.head, &self.heads) } else { (self.case.get, &self.gets) };
+        let (manner, counter) = if seen.method == "HEAD" {
+            (self.case.head, &self.heads)
+        } else {
+            (self.case.get, &self.gets)
+        };
         let before = counter.fetch_add(1, Ordering::SeqCst);
         let stored = format!("http://{storage}/{}?signature={before}", self.case.name);
-        let manner = if self.mended.load(Ordering::SeqCst) { serve } else { manner };
-        manner(&Asked { blob: &self.blob, seen, before, stored })
+        let manner = if self.mended.load(Ordering::SeqCst) {
+            serve
+        } else {
+            manner
+        };
+        manner(&Asked {
+            blob: &self.blob,
+            seen,
+            before,
+            stored,
+        })
     }
 }
 
 impl Unruly {
     /// Listens at the stage's address, the object store at `localhost`.
     pub(super) async fn start(stage: &Stage) -> Self {
-        let repositories: Vec<_> = CASES.iter().zip(1..).map(|(case, seed)| Repository::new(case, seed)).collect();
+        let repositories: Vec<_> = CASES
+            .iter()
+            .zip(1..)
+            .map(|(case, seed)| Repository::new(case, seed))
+            .collect();
         let repositories = Arc::new(repositories);
         let stored = Arc::clone(&repositories);
         let storage = Origin::start(move |seen| object(&stored, seen)).await;
         let host = format!("localhost:{}", storage.address.port());
         let held = Arc::clone(&repositories);
         let registry = stage.origin(move |seen| answer(&held, &host, seen)).await;
-        Self { registry, storage, repositories }
+        Self {
+            registry,
+            storage,
+            repositories,
+        }
     }
 }
 
@@ -95,17 +131,25 @@ fn answer(repositories: &[Repository], storage: &str, seen: &Seen) -> Reply {
     if let Some(repository) = repositories.iter().find(|it| seen.path == it.blob_path()) {
         return repository.answer(seen, storage);
     }
-    let Some(listed) = repositories.iter().find(|it| seen.path == it.manifest_path()) else {
+    let Some(listed) = repositories
+        .iter()
+        .find(|it| seen.path == it.manifest_path())
+    else {
         return Reply::Say(reply(404, &[], b"{}"));
     };
     let manifest = manifest([(&listed.digest, &listed.blob)].into_iter());
-    Reply::Say(said(seen, reply(200, &[("content-type", MANIFEST_TYPE)], &manifest)))
+    Reply::Say(said(
+        seen,
+        reply(200, &[("content-type", MANIFEST_TYPE)], &manifest),
+    ))
 }
 
 /// The object store: signatures below the first good one have expired, and HEAD is not what a URL was signed for.
 fn object(repositories: &[Repository], seen: &Seen) -> Reply {
     let asked = seen.path.trim_start_matches('/').split_once("?signature=");
-    let Some((name, signature)) = asked.and_then(|(name, number)| Some((name, number.parse::<usize>().ok()?))) else {
+    let Some((name, signature)) =
+        asked.and_then(|(name, number)| Some((name, number.parse::<usize>().ok()?)))
+    else {
         return Reply::Say(reply(400, &[], b"<Error>"));
     };
     let good = match name {
@@ -114,7 +158,10 @@ fn object(repositories: &[Repository], seen: &Seen) -> Reply {
         _ => true,
     };
     if seen.method == "HEAD" || !good {
-        return Reply::Say(said(seen, reply(403, &[], b"<Error><Code>AccessDenied</Code></Error>")));
+        return Reply::Say(said(
+            seen,
+            reply(403, &[], b"<Error><Code>AccessDenied</Code></Error>"),
+        ));
     }
     let stored = repositories.iter().find(|it| it.case.name == name).unwrap();
     origin::serve(seen, &stored.blob, &[])

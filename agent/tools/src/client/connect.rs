@@ -37,21 +37,37 @@ pub(super) async fn open(client: &Client, to: &str) -> anyhow::Result<Box<dyn St
             (Some(proxy), None) => Box::new(tcp(&proxy.to_string()).await?),
             (Some(proxy), Some(_)) => Box::new(tunnel(proxy, to).await?),
         };
-        let Some(tls) = &client.tls else { return Ok(stream) };
-        let name = ServerName::try_from(client.host.clone()).map_err(|_| anyhow!("{to} is not a server name"))?;
-        let secure = TlsConnector::from(Arc::clone(tls)).connect(name, stream).await;
-        let secure: Box<dyn Stream> = Box::new(secure.with_context(|| format!("no TLS with {to}"))?);
+        let Some(tls) = &client.tls else {
+            return Ok(stream);
+        };
+        let name = ServerName::try_from(client.host.clone())
+            .map_err(|_| anyhow!("{to} is not a server name"))?;
+        let secure = TlsConnector::from(Arc::clone(tls))
+            .connect(name, stream)
+            .await;
+        let secure: Box<dyn Stream> =
+            Box::new(secure.with_context(|| format!("no TLS with {to}"))?);
         anyhow::Ok(secure)
     };
-    timeout(CONNECT_MAX, connecting).await.unwrap_or_else(|_| bail!("no connection to {to} within {CONNECT_MAX:?}"))
+    timeout(CONNECT_MAX, connecting)
+        .await
+        .unwrap_or_else(|_| bail!("no connection to {to} within {CONNECT_MAX:?}"))
 }
 
 /// Sends a request to a proxy that is told whole URLs, those of https as well, as an agent is. The caller bounds the time.
-pub(crate) async fn ask_proxy(proxy: &str, mut request: Request<Empty<Bytes>>) -> anyhow::Result<Response<Incoming>> {
-    let host = request.uri().authority().map_or("", |authority| authority.as_str());
+pub(crate) async fn ask_proxy(
+    proxy: &str,
+    mut request: Request<Empty<Bytes>>,
+) -> anyhow::Result<Response<Incoming>> {
+    let host = request
+        .uri()
+        .authority()
+        .map_or("", |authority| authority.as_str());
     let host = HeaderValue::from_str(host).context("a request cannot be made")?;
     request.headers_mut().insert(HOST, host);
-    send(tcp(proxy).await?, request).await.with_context(|| format!("no HTTP with {proxy}"))
+    send(tcp(proxy).await?, request)
+        .await
+        .with_context(|| format!("no HTTP with {proxy}"))
 }
 
 async fn tcp(to: &str) -> anyhow::Result<TcpStream> {
@@ -60,18 +76,29 @@ async fn tcp(to: &str) -> anyhow::Result<TcpStream> {
         stream.set_nodelay(true)?;
         std::io::Result::Ok(stream)
     };
-    connected.await.with_context(|| format!("cannot connect to {to}"))
+    connected
+        .await
+        .with_context(|| format!("cannot connect to {to}"))
 }
 
 /// Asks the proxy for a way to the registry.
 async fn tunnel(proxy: SocketAddr, to: &str) -> anyhow::Result<TokioIo<Upgraded>> {
-    let request = Request::builder().method(Method::CONNECT).uri(to).header(HOST, to).body(Empty::<Bytes>::new());
+    let request = Request::builder()
+        .method(Method::CONNECT)
+        .uri(to)
+        .header(HOST, to)
+        .body(Empty::<Bytes>::new());
     let request = request.map_err(|_| anyhow!("{to} is not a server name"))?;
     let proxy = proxy.to_string();
     let no_http = || format!("no HTTP with {proxy}");
-    let mut answer = send(tcp(&proxy).await?, request).await.with_context(no_http)?;
+    let mut answer = send(tcp(&proxy).await?, request)
+        .await
+        .with_context(no_http)?;
     if answer.status() != StatusCode::OK {
         bail!("the proxy answered CONNECT {to} with {}", answer.status());
     }
-    hyper::upgrade::on(&mut answer).await.map(TokioIo::new).with_context(no_http)
+    hyper::upgrade::on(&mut answer)
+        .await
+        .map(TokioIo::new)
+        .with_context(no_http)
 }

@@ -33,7 +33,11 @@ impl Proxy {
                 tunnels.spawn(tunnel(client, refusal, Arc::clone(&notes)));
             }
         });
-        Self { address, asked, _task: AbortOnDropHandle::new(task) }
+        Self {
+            address,
+            asked,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
     fn asked(&self) -> Vec<String> {
@@ -45,7 +49,11 @@ async fn tunnel(client: TcpStream, refusal: Option<&'static str>, asked: Arc<Mut
     let mut client = BufReader::new(client);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
-        assert_ne!(client.read_line(&mut head).await.unwrap(), 0, "the client left: {head}");
+        assert_ne!(
+            client.read_line(&mut head).await.unwrap(),
+            0,
+            "the client left: {head}"
+        );
     }
     let line = head.lines().next().unwrap().to_owned();
     let target = line.split(' ').nth(1).unwrap().to_owned();
@@ -66,13 +74,31 @@ async fn a_pull_goes_through_the_tunnel_and_ends_at_the_registry() {
     let image = Image::demo(1 << 20);
     let authority = Authority::new("registry test", &["127.0.0.1"]).unwrap();
     let tls = Some(authority.server("127.0.0.1").unwrap());
-    let registry = Registry::start(std::slice::from_ref(&image), Options { tls, ..Options::default() }).await.unwrap();
+    let registry = Registry::start(
+        std::slice::from_ref(&image),
+        Options {
+            tls,
+            ..Options::default()
+        },
+    )
+    .await
+    .unwrap();
     let proxy = Proxy::start(None).await;
-    let client = Client::direct(registry.address(), Some(authority.client().unwrap())).through(proxy.address);
-    let pulled = client.pull("demo/app", "latest", &Transfer::default()).await.unwrap();
-    assert_eq!((pulled.digests_checked, pulled.blob_bytes), (6, image.blob_bytes()));
+    let client = Client::direct(registry.address(), Some(authority.client().unwrap()))
+        .through(proxy.address);
+    let pulled = client
+        .pull("demo/app", "latest", &Transfer::default())
+        .await
+        .unwrap();
+    assert_eq!(
+        (pulled.digests_checked, pulled.blob_bytes),
+        (6, image.blob_bytes())
+    );
     // The manifest, the configuration and five layers, each on a connection of its own.
-    assert_eq!(proxy.asked(), vec![format!("CONNECT {} HTTP/1.1", registry.address()); 7]);
+    assert_eq!(
+        proxy.asked(),
+        vec![format!("CONNECT {} HTTP/1.1", registry.address()); 7]
+    );
 }
 
 #[tokio::test]
@@ -81,17 +107,37 @@ async fn a_refused_tunnel_is_told_with_its_status() {
     let proxy = Proxy::start(Some("403 Forbidden")).await;
     let registry = SocketAddr::from(([127, 0, 0, 1], 9));
     let client = Client::direct(registry, Some(authority.client().unwrap())).through(proxy.address);
-    let refused = client.pull("demo/app", "latest", &Transfer::default()).await;
-    assert_eq!(refused.unwrap_err().to_string(), "the proxy answered CONNECT 127.0.0.1:9 with 403 Forbidden");
+    let refused = client
+        .pull("demo/app", "latest", &Transfer::default())
+        .await;
+    assert_eq!(
+        refused.unwrap_err().to_string(),
+        "the proxy answered CONNECT 127.0.0.1:9 with 403 Forbidden"
+    );
 }
 
 #[tokio::test]
 async fn without_tls_a_proxy_gets_the_whole_address() {
     let proxy = Proxy::start(Some("502 Bad Gateway")).await;
-    let client = Client { host: "registry.test".to_owned(), port: 5000, tls: None, proxy: None, credentials: None };
-    let refused = client.through(proxy.address).pull("demo/app", "latest", &Transfer::default()).await;
-    assert_eq!(refused.unwrap_err().to_string(), "/v2/demo/app/manifests/latest was answered 502 Bad Gateway");
-    assert_eq!(proxy.asked(), ["GET http://registry.test:5000/v2/demo/app/manifests/latest HTTP/1.1"]);
+    let client = Client {
+        host: "registry.test".to_owned(),
+        port: 5000,
+        tls: None,
+        proxy: None,
+        credentials: None,
+    };
+    let refused = client
+        .through(proxy.address)
+        .pull("demo/app", "latest", &Transfer::default())
+        .await;
+    assert_eq!(
+        refused.unwrap_err().to_string(),
+        "/v2/demo/app/manifests/latest was answered 502 Bad Gateway"
+    );
+    assert_eq!(
+        proxy.asked(),
+        ["GET http://registry.test:5000/v2/demo/app/manifests/latest HTTP/1.1"]
+    );
 }
 
 #[tokio::test]
@@ -102,10 +148,16 @@ async fn a_body_that_is_cut_fails_the_pull() {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut head = [0; 1024];
         assert_ne!(stream.read(&mut head).await.unwrap(), 0);
-        stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nshort").await.unwrap();
+        stream
+            .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nshort")
+            .await
+            .unwrap();
     };
     let (pulled, ()) = tokio::join!(client.request(Method::GET, "/v2/", HeaderMap::new()), cut);
-    assert_eq!(pulled.unwrap_err().to_string(), "the connection broke at /v2/");
+    assert_eq!(
+        pulled.unwrap_err().to_string(),
+        "the connection broke at /v2/"
+    );
 }
 
 #[tokio::test]
@@ -113,6 +165,11 @@ async fn nobody_there_is_an_error_at_once() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);
-    let pulled = Client::direct(address, None).pull("demo/app", "latest", &Transfer::default()).await;
-    assert_eq!(pulled.unwrap_err().to_string(), format!("cannot connect to {address}"));
+    let pulled = Client::direct(address, None)
+        .pull("demo/app", "latest", &Transfer::default())
+        .await;
+    assert_eq!(
+        pulled.unwrap_err().to_string(),
+        format!("cannot connect to {address}")
+    );
 }

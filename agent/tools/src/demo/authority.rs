@@ -7,8 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, NameConstraints,
+    BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
@@ -52,7 +52,12 @@ impl Authority {
         let key = KeyPair::generate()?;
         let certificate = params.self_signed(&key)?;
         let (certificate_pem, key_pem) = (certificate.pem(), key.serialize_pem());
-        Ok(Self { certificate: certificate.der().clone(), certificate_pem, key_pem, issuer: Issuer::new(params, key) })
+        Ok(Self {
+            certificate: certificate.der().clone(),
+            certificate_pem,
+            key_pem,
+            issuer: Issuer::new(params, key),
+        })
     }
 
     /// The certificate in PEM, for `registries.ca_file`, `hijack.cert` or a client's trust.

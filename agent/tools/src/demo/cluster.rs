@@ -78,7 +78,8 @@ impl Cluster {
             bail!("{} agents: it takes 1 to {AGENTS_MAX}", options.agents);
         }
         let directory = tempfile::Builder::new().prefix("darter-demo-").tempdir();
-        let directory = directory.with_context(|| format!("cannot write {}", std::env::temp_dir().display()))?;
+        let directory = directory
+            .with_context(|| format!("cannot write {}", std::env::temp_dir().display()))?;
         let addresses = subnet.agents(options.agents, options.registry.address.port());
         let addresses = addresses.context("cannot find addresses for the agents")?;
         let secret_file = directory.path().join("secret");
@@ -88,13 +89,24 @@ impl Cluster {
             write(&path, pem, PUBLIC_MODE).map(|()| path)
         });
         let ca_file = ca_file.transpose()?;
-        let mut cluster = Self { agents: Vec::with_capacity(options.agents), directory };
+        let mut cluster = Self {
+            agents: Vec::with_capacity(options.agents),
+            directory,
+        };
         for (own, at) in addresses.iter().zip(1..) {
             let name = format!("agent-{at}");
             let home = cluster.directory.path().join(&name);
-            std::fs::create_dir(&home).with_context(|| format!("cannot write {}", home.display()))?;
-            let hijack = Authority::new(&format!("{name} hijack"), &[&options.registry.address.ip().to_string()])?;
-            write(&home.join("hijack.crt"), hijack.certificate_pem(), PUBLIC_MODE)?;
+            std::fs::create_dir(&home)
+                .with_context(|| format!("cannot write {}", home.display()))?;
+            let hijack = Authority::new(
+                &format!("{name} hijack"),
+                &[&options.registry.address.ip().to_string()],
+            )?;
+            write(
+                &home.join("hijack.crt"),
+                hijack.certificate_pem(),
+                PUBLIC_MODE,
+            )?;
             write(&home.join("hijack.key"), hijack.key_pem(), PRIVATE_MODE)?;
             let rendered = Rendered {
                 name: &name,
@@ -126,9 +138,15 @@ impl Cluster {
             loop {
                 agent.running()?;
                 let asked = tokio::time::timeout_at(end, agent.joined(count)).await;
-                let Err(missing) = asked.unwrap_or_else(|_| bail!("it does not answer")) else { break };
+                let Err(missing) = asked.unwrap_or_else(|_| bail!("it does not answer")) else {
+                    break;
+                };
                 if Instant::now() >= end {
-                    bail!("{} was not ready after {within:?}: {missing}\n{}", agent.name(), agent.log_tail());
+                    bail!(
+                        "{} was not ready after {within:?}: {missing}\n{}",
+                        agent.name(),
+                        agent.log_tail()
+                    );
                 }
                 tokio::time::sleep(ASK_EVERY).await;
             }
@@ -171,7 +189,11 @@ fn secret() -> anyhow::Result<String> {
 
 /// Writes a file that was not there, with its permissions from the start.
 fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    let file = std::fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path);
     let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
     written.with_context(|| format!("cannot write {}", path.display()))
 }

@@ -52,16 +52,28 @@ impl Blob {
     #[must_use]
     pub fn held(media_type: &'static str, bytes: Bytes) -> Self {
         let digest = Digest::Sha256(Sha256::digest(&bytes).into());
-        Self { digest, media_type, length: bytes.len() as u64, content: Content::Held(bytes) }
+        Self {
+            digest,
+            media_type,
+            length: bytes.len() as u64,
+            content: Content::Held(bytes),
+        }
     }
 
     /// A layer of `length` bytes, the same for the same `seed`. Takes as long as hashing it does.
     #[must_use]
     pub fn layer(seed: u64, length: u64) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(STREAM_CONTEXT);
-        hasher.update(&seed.to_le_bytes()).update(&length.to_le_bytes());
+        hasher
+            .update(&seed.to_le_bytes())
+            .update(&length.to_le_bytes());
         let content = Content::Stream(Box::new(hasher.finalize_xof()));
-        let mut blob = Self { digest: Digest::Sha256([0; 32]), media_type: LAYER_TYPE, length, content };
+        let mut blob = Self {
+            digest: Digest::Sha256([0; 32]),
+            media_type: LAYER_TYPE,
+            length,
+            content,
+        };
         let mut hash = Sha256::new();
         let mut at = 0;
         while at < length {
@@ -136,8 +148,13 @@ impl Image {
     pub fn new(repository: &str, tag: &str, layer_bytes: &[u64], seed: u64) -> Self {
         let layers = layer_bytes.iter().zip(0u64..);
         // Layers of one image differ although they may be equally long.
-        let layers: Vec<Blob> = layers.map(|(&length, at)| Blob::layer(seed.rotate_left(16) ^ at, length)).collect();
-        let digests: Vec<String> = layers.iter().map(|layer| layer.digest().to_string()).collect();
+        let layers: Vec<Blob> = layers
+            .map(|(&length, at)| Blob::layer(seed.rotate_left(16) ^ at, length))
+            .collect();
+        let digests: Vec<String> = layers
+            .iter()
+            .map(|layer| layer.digest().to_string())
+            .collect();
         let config = serde_json::json!({
             "architecture": "amd64",
             "os": "linux",
@@ -160,7 +177,14 @@ impl Image {
         });
         let manifest = Bytes::from(manifest.to_string());
         let manifest_digest = Digest::Sha256(Sha256::digest(&manifest).into());
-        Self { repository: repository.to_owned(), tag: tag.to_owned(), manifest, manifest_digest, config, layers }
+        Self {
+            repository: repository.to_owned(),
+            tag: tag.to_owned(),
+            manifest,
+            manifest_digest,
+            config,
+            layers,
+        }
     }
 
     /// The demonstration's image, `demo/app:latest`, scaled so that its layers add up to about `size_bytes`.
@@ -239,7 +263,8 @@ mod tests {
         assert_eq!(first, FIRST_LAYER);
     }
 
-    const FIRST_LAYER: &str = "sha256:0cd5ea87200534d20b66d6f8ba2f6e759ff104f597125c1d91c6571931f47d2e";
+    const FIRST_LAYER: &str =
+        "sha256:0cd5ea87200534d20b66d6f8ba2f6e759ff104f597125c1d91c6571931f47d2e";
 
     #[test]
     fn any_range_reads_what_the_whole_holds() {
@@ -247,7 +272,11 @@ mod tests {
         let whole = blob.read(0..blob.length());
         assert_eq!(blob.digest(), Digest::Sha256(Sha256::digest(&whole).into()));
         for range in [0..1, 63..65, 64..128, 99_000..100_003, 100_003..100_003] {
-            assert_eq!(blob.read(range.clone()), whole[range.start as usize..range.end as usize], "{range:?}");
+            assert_eq!(
+                blob.read(range.clone()),
+                whole[range.start as usize..range.end as usize],
+                "{range:?}"
+            );
         }
         assert_eq!(blob.read(100_000..u64::MAX).len(), 3);
         assert!(blob.read(200_000..300_000).is_empty());
@@ -258,11 +287,26 @@ mod tests {
         let image = Image::demo(1 << 20);
         let manifest: serde_json::Value = serde_json::from_slice(image.manifest()).unwrap();
         assert_eq!(manifest["schemaVersion"], 2);
-        let listed = std::iter::once(&manifest["config"]).chain(manifest["layers"].as_array().unwrap());
-        let listed: Vec<_> =
-            listed.map(|entry| (entry["digest"].as_str().unwrap(), entry["size"].as_u64().unwrap())).collect();
-        let held: Vec<_> = image.blobs().map(|blob| (blob.digest().to_string(), blob.length())).collect();
-        assert_eq!(listed, held.iter().map(|(digest, length)| (digest.as_str(), *length)).collect::<Vec<_>>());
+        let listed =
+            std::iter::once(&manifest["config"]).chain(manifest["layers"].as_array().unwrap());
+        let listed: Vec<_> = listed
+            .map(|entry| {
+                (
+                    entry["digest"].as_str().unwrap(),
+                    entry["size"].as_u64().unwrap(),
+                )
+            })
+            .collect();
+        let held: Vec<_> = image
+            .blobs()
+            .map(|blob| (blob.digest().to_string(), blob.length()))
+            .collect();
+        assert_eq!(
+            listed,
+            held.iter()
+                .map(|(digest, length)| (digest.as_str(), *length))
+                .collect::<Vec<_>>()
+        );
     }
 
     #[test]

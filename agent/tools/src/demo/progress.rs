@@ -19,7 +19,8 @@ const DRAW_EVERY: Duration = Duration::from_millis(100);
 const LINE_EVERY_PERCENT: u64 = 25;
 
 /// Fits 80 columns.
-const TEMPLATE: &str = "{prefix:10} [{bar:22}] {bytes:>11} of {total_bytes:>11}  {binary_bytes_per_sec}";
+const TEMPLATE: &str =
+    "{prefix:10} [{bar:22}] {bytes:>11} of {total_bytes:>11}  {binary_bytes_per_sec}";
 
 /// How progress is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,8 +80,14 @@ enum Shown {
 
 impl Progress {
     /// The progress of `pulls`, each with its name.
-    pub(crate) fn new(style: Style, pulls: impl IntoIterator<Item = (String, Arc<Transfer>)>) -> Self {
-        let rows: Vec<Row> = pulls.into_iter().map(|(name, transfer)| Row { name, transfer }).collect();
+    pub(crate) fn new(
+        style: Style,
+        pulls: impl IntoIterator<Item = (String, Arc<Transfer>)>,
+    ) -> Self {
+        let rows: Vec<Row> = pulls
+            .into_iter()
+            .map(|(name, transfer)| Row { name, transfer })
+            .collect();
         let shown = match style {
             Style::Bars => Shown::Bars(bars(&rows)),
             Style::Lines => Shown::Lines(RefCell::new(vec![0; rows.len()])),
@@ -135,13 +142,22 @@ impl Progress {
 fn bars(rows: &[Row]) -> Vec<ProgressBar> {
     let all = MultiProgress::new();
     // The template is a constant; if it were wrong the default would do.
-    let style = ProgressStyle::with_template(TEMPLATE).unwrap_or_else(|_| ProgressStyle::default_bar());
-    let bar = |row: &Row| all.add(ProgressBar::new(0).with_style(style.clone()).with_prefix(row.name.clone()));
+    let style =
+        ProgressStyle::with_template(TEMPLATE).unwrap_or_else(|_| ProgressStyle::default_bar());
+    let bar = |row: &Row| {
+        all.add(
+            ProgressBar::new(0)
+                .with_style(style.clone())
+                .with_prefix(row.name.clone()),
+        )
+    };
     rows.iter().map(bar).collect()
 }
 
 fn percent(done: u64, of: u64) -> u64 {
-    u64::try_from(u128::from(done) * 100 / u128::from(of.max(1))).unwrap_or(100).min(100)
+    u64::try_from(u128::from(done) * 100 / u128::from(of.max(1)))
+        .unwrap_or(100)
+        .min(100)
 }
 
 #[cfg(test)]
@@ -160,7 +176,10 @@ mod tests {
     async fn a_line_is_written_once_for_each_quarter() {
         let transfers: Vec<Arc<Transfer>> = (0..2).map(|_| Arc::default()).collect();
         let names = ["one".to_owned(), "two".to_owned()];
-        let progress = Progress::new(Style::Lines, names.into_iter().zip(transfers.iter().cloned()));
+        let progress = Progress::new(
+            Style::Lines,
+            names.into_iter().zip(transfers.iter().cloned()),
+        );
         let mut last = vec![0; 2];
         assert!(progress.lines(&mut last).is_empty());
         transfers[0].expect(1000);

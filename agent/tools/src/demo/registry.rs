@@ -125,7 +125,11 @@ impl Registry {
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared::new(images, options));
         let task = AbortOnDropHandle::new(tokio::spawn(accept(listener, Arc::clone(&shared))));
-        Ok(Self { address, shared, task })
+        Ok(Self {
+            address,
+            shared,
+            task,
+        })
     }
 
     /// Where it listens, with the port that was chosen.
@@ -137,7 +141,12 @@ impl Registry {
     /// What was asked and sent so far. Bytes of an answer that has just ended may be counted a moment later.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let blobs = self.shared.blobs.iter().map(|(digest, served)| (*digest, served.count.read())).collect();
+        let blobs = self
+            .shared
+            .blobs
+            .iter()
+            .map(|(digest, served)| (*digest, served.count.read()))
+            .collect();
         self.shared.totals.read(blobs)
     }
 
@@ -153,7 +162,10 @@ impl Registry {
 
     /// Answers the next GET of a blob, and those that come within `pause` of it, with 429 and `Retry-After`.
     pub fn rest(&self, pause: Duration) {
-        *lock(&self.shared.rest) = Rest { pause: Some(pause), asked: Vec::new() };
+        *lock(&self.shared.rest) = Rest {
+            pause: Some(pause),
+            asked: Vec::new(),
+        };
     }
 
     /// When it was asked for blobs while it rested, the first time included.
@@ -197,7 +209,9 @@ impl Rest {
     fn left(&mut self, now: Instant) -> Option<Duration> {
         let pause = self.pause?;
         let until = *self.asked.first().unwrap_or(&now) + pause;
-        let left = until.checked_duration_since(now).filter(|left| !left.is_zero());
+        let left = until
+            .checked_duration_since(now)
+            .filter(|left| !left.is_zero());
         if left.is_some() && self.asked.len() < RESTS_MAX {
             self.asked.push(now);
         }
@@ -228,14 +242,25 @@ impl Shared {
         let mut repositories = BTreeMap::<String, Repository>::new();
         let mut blobs = BTreeMap::new();
         for image in images {
-            let repository = repositories.entry(image.repository().to_owned()).or_default();
-            repository.tags.insert(image.tag().to_owned(), image.manifest_digest());
-            repository.manifests.insert(image.manifest_digest(), image.manifest().clone());
+            let repository = repositories
+                .entry(image.repository().to_owned())
+                .or_default();
+            repository
+                .tags
+                .insert(image.tag().to_owned(), image.manifest_digest());
+            repository
+                .manifests
+                .insert(image.manifest_digest(), image.manifest().clone());
             for blob in image.blobs() {
                 repository.blobs.insert(blob.digest());
                 blobs.entry(blob.digest()).or_insert_with(|| {
                     let pace = options.blob_rate.map(|rate| Arc::new(Pace::new(rate)));
-                    Arc::new(ServedBlob { blob: blob.clone(), count: BlobCount::default(), pace, warm: Arc::default() })
+                    Arc::new(ServedBlob {
+                        blob: blob.clone(),
+                        count: BlobCount::default(),
+                        pace,
+                        warm: Arc::default(),
+                    })
                 });
             }
         }
@@ -273,8 +298,9 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
 
 /// One connection. Its errors are the client's: it hung up, or does not speak TLS.
 async fn serve(stream: TcpStream, shared: Arc<Shared>) {
-    let prepared =
-        stream.set_nodelay(true).and_then(|()| socket2::SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER_BYTES));
+    let prepared = stream
+        .set_nodelay(true)
+        .and_then(|()| socket2::SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER_BYTES));
     if let Err(error) = prepared {
         tracing::debug!(%error, "a connection of the demonstration's registry could not be set up");
         return;
@@ -288,7 +314,9 @@ async fn serve(stream: TcpStream, shared: Arc<Shared>) {
             stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER_BYTES));
             answer(stream, shared).await;
         }
-        Ok(Err(error)) => tracing::debug!(%error, "a handshake with the demonstration's registry failed"),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "a handshake with the demonstration's registry failed")
+        }
         Err(_) => tracing::debug!("a handshake with the demonstration's registry took too long"),
     }
 }

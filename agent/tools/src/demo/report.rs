@@ -42,7 +42,11 @@ pub(super) struct Outcome {
 
 impl Outcome {
     fn time(&self) -> String {
-        if self.failure.is_some() { "failed".to_owned() } else { format!("{:.2} s", self.elapsed.as_secs_f64()) }
+        if self.failure.is_some() {
+            "failed".to_owned()
+        } else {
+            format!("{:.2} s", self.elapsed.as_secs_f64())
+        }
     }
 }
 
@@ -106,7 +110,9 @@ impl Report {
 
     /// Whether the registry sent what the agents read: the same to the byte, unless answers were cut.
     fn counts_agree(&self) -> bool {
-        let lost = self.registry_bytes.checked_sub(self.agents_registry_bytes());
+        let lost = self
+            .registry_bytes
+            .checked_sub(self.agents_registry_bytes());
         lost.is_some_and(|lost| lost <= self.registry_cuts.saturating_mul(CUT_BYTES_MAX))
     }
 
@@ -121,20 +127,30 @@ impl Report {
         for agent in &self.agents {
             for (which, outcome) in [("cold", &agent.cold), ("warm", &agent.warm)] {
                 if let Some(reason) = &outcome.failure {
-                    problems.push(format!("the {which} pull through {} failed: {reason}", agent.name));
+                    problems.push(format!(
+                        "the {which} pull through {} failed: {reason}",
+                        agent.name
+                    ));
                 }
             }
         }
         let (counted, told) = (self.registry_bytes, self.agents_registry_bytes());
         if !self.counts_agree() {
-            problems.push(format!("the registry sent {counted} bytes of blobs, the agents say they read {told}"));
+            problems.push(format!(
+                "the registry sent {counted} bytes of blobs, the agents say they read {told}"
+            ));
         }
         let over = self.registry_over_image();
         if over > REGISTRY_OVER_IMAGE_MAX {
-            problems.push(format!("the registry sent {over:.3} x the image, more than {REGISTRY_OVER_IMAGE_MAX} x"));
+            problems.push(format!(
+                "the registry sent {over:.3} x the image, more than {REGISTRY_OVER_IMAGE_MAX} x"
+            ));
         }
         if self.warm_registry_bytes > 0 {
-            problems.push(format!("the registry sent {} bytes for the warm pulls", self.warm_registry_bytes));
+            problems.push(format!(
+                "the registry sent {} bytes for the warm pulls",
+                self.warm_registry_bytes
+            ));
         }
         problems
     }
@@ -165,9 +181,15 @@ impl Report {
     fn sentence(&self) -> String {
         let nodes = self.agents.len();
         let copies = self.registry_over_image();
-        let copies = if (copies - 1.0).abs() < 0.005 { "once".to_owned() } else { format!("{copies:.2} times") };
+        let copies = if (copies - 1.0).abs() < 0.005 {
+            "once".to_owned()
+        } else {
+            format!("{copies:.2} times")
+        };
         let pulled = Size(self.image_bytes.saturating_mul(nodes as u64));
-        format!("{nodes} nodes pulled {pulled}. The registry sent the image {copies}, not {nodes} times.")
+        format!(
+            "{nodes} nodes pulled {pulled}. The registry sent the image {copies}, not {nodes} times."
+        )
     }
 
     /// With a column for each peer, or one for all of them.
@@ -184,9 +206,17 @@ impl Report {
             let mut row = vec![agent.name.clone(), mebibytes(agent.registry_bytes)];
             if single {
                 let from = |peer: &AgentReport| agent.peer_bytes.get(&peer.name).copied();
-                row.extend(self.agents.iter().map(|peer| from(peer).map_or("-".to_owned(), mebibytes)));
+                row.extend(
+                    self.agents
+                        .iter()
+                        .map(|peer| from(peer).map_or("-".to_owned(), mebibytes)),
+                );
             } else {
-                let peers = agent.peer_bytes.values().filter(|&&bytes| bytes > 0).count();
+                let peers = agent
+                    .peer_bytes
+                    .values()
+                    .filter(|&&bytes| bytes > 0)
+                    .count();
                 row.push(format!("{} ({peers})", mebibytes(agent.all_peer_bytes())));
             }
             row.extend([agent.cold.time(), agent.warm.time()]);
@@ -207,9 +237,21 @@ impl fmt::Display for Report {
             (true, cuts) => format!("they agree,\n{:33}as far as {cuts} cut answers allow", ""),
             (false, _) => "THEY DIFFER".to_owned(),
         };
-        writeln!(f, "registry sent     {:>12}   {counted} bytes by its own count,", mebibytes(counted))?;
-        writeln!(f, "agents read       {:>12}   {told} bytes by theirs: {agree}", mebibytes(told))?;
-        writeln!(f, "registry / image  {:>12.3}   at most {REGISTRY_OVER_IMAGE_MAX}", self.registry_over_image())?;
+        writeln!(
+            f,
+            "registry sent     {:>12}   {counted} bytes by its own count,",
+            mebibytes(counted)
+        )?;
+        writeln!(
+            f,
+            "agents read       {:>12}   {told} bytes by theirs: {agree}",
+            mebibytes(told)
+        )?;
+        writeln!(
+            f,
+            "registry / image  {:>12.3}   at most {REGISTRY_OVER_IMAGE_MAX}",
+            self.registry_over_image()
+        )?;
         writeln!(
             f,
             "warm              {:>12}   sent by the registry for a second pull",
@@ -219,7 +261,11 @@ impl fmt::Display for Report {
         for problem in &problems {
             writeln!(f, "WRONG: {problem}")?;
         }
-        if problems.is_empty() { writeln!(f, "\n{}", self.sentence()) } else { Ok(()) }
+        if problems.is_empty() {
+            writeln!(f, "\n{}", self.sentence())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -238,19 +284,31 @@ mod tests {
     use crate::demo::table::LINE_MAX;
 
     fn whole(milliseconds: u64) -> Outcome {
-        Outcome { elapsed: Duration::from_millis(milliseconds), failure: None }
+        Outcome {
+            elapsed: Duration::from_millis(milliseconds),
+            failure: None,
+        }
     }
 
     fn report() -> Report {
         let agent = |at: u64| AgentReport {
             name: format!("agent-{at}"),
             registry_bytes: 100 + at,
-            peer_bytes: (1..=3).filter(|peer| *peer != at).map(|peer| (format!("agent-{peer}"), 50 * peer)).collect(),
+            peer_bytes: (1..=3)
+                .filter(|peer| *peer != at)
+                .map(|peer| (format!("agent-{peer}"), 50 * peer))
+                .collect(),
             cold: whole(1234 + at),
             warm: whole(40),
         };
         let agents = vec![agent(1), agent(2), agent(3)];
-        Report { agents, image_bytes: 300, registry_bytes: 306, registry_cuts: 0, warm_registry_bytes: 0 }
+        Report {
+            agents,
+            image_bytes: 300,
+            registry_bytes: 306,
+            registry_cuts: 0,
+            warm_registry_bytes: 0,
+        }
     }
 
     fn problems(change: impl FnOnce(&mut Report)) -> Vec<String> {
@@ -258,7 +316,10 @@ mod tests {
         change(&mut report);
         let problems = report.problems();
         assert_eq!(report.ok(), problems.is_empty());
-        assert_eq!(report.to_string().matches("WRONG: ").count(), problems.len());
+        assert_eq!(
+            report.to_string().matches("WRONG: ").count(),
+            problems.len()
+        );
         problems
     }
 
@@ -269,18 +330,38 @@ mod tests {
         // 307 / 300 is more than allowed, and not what the agents say either.
         assert_eq!(problems(|report| report.registry_bytes = 307).len(), 2);
         assert_eq!(problems(|report| report.warm_registry_bytes = 1).len(), 1);
-        let failed = || Outcome { elapsed: Duration::ZERO, failure: Some("cut".to_owned()) };
-        assert_eq!(problems(|report| report.agents[1].cold = failed()), ["the cold pull through agent-2 failed: cut"]);
-        assert_eq!(problems(|report| report.agents[2].warm = failed()), ["the warm pull through agent-3 failed: cut"]);
+        let failed = || Outcome {
+            elapsed: Duration::ZERO,
+            failure: Some("cut".to_owned()),
+        };
+        assert_eq!(
+            problems(|report| report.agents[1].cold = failed()),
+            ["the cold pull through agent-2 failed: cut"]
+        );
+        assert_eq!(
+            problems(|report| report.agents[2].warm = failed()),
+            ["the warm pull through agent-3 failed: cut"]
+        );
     }
 
     #[test]
     fn counts_may_differ_by_what_was_cut_and_only_one_way() {
-        let with = |registry_bytes, registry_cuts| Report { registry_bytes, registry_cuts, ..report() }.counts_agree();
+        let with = |registry_bytes, registry_cuts| {
+            Report {
+                registry_bytes,
+                registry_cuts,
+                ..report()
+            }
+            .counts_agree()
+        };
         assert!(with(306, 0) && with(306, 3));
         assert!(!with(307, 0) && with(307, 1));
         assert!(!with(305, 0) && !with(305, 1));
-        assert!(with(306 + CUT_BYTES_MAX, 1) && !with(307 + CUT_BYTES_MAX, 1) && with(307 + CUT_BYTES_MAX, 2));
+        assert!(
+            with(306 + CUT_BYTES_MAX, 1)
+                && !with(307 + CUT_BYTES_MAX, 1)
+                && with(307 + CUT_BYTES_MAX, 2)
+        );
     }
 
     #[test]
@@ -307,9 +388,20 @@ mod tests {
     fn the_table_has_a_column_for_each_of_a_few_peers_and_one_for_many() {
         let text = report().to_string();
         let head = text.lines().next().unwrap();
-        assert!(head.contains("agent-1") && head.contains("agent-3"), "{text}");
-        assert_eq!(text.lines().filter(|line| line.starts_with("agent-")).count(), 3);
-        assert!(text.contains("they agree") && text.contains("1.020"), "{text}");
+        assert!(
+            head.contains("agent-1") && head.contains("agent-3"),
+            "{text}"
+        );
+        assert_eq!(
+            text.lines()
+                .filter(|line| line.starts_with("agent-"))
+                .count(),
+            3
+        );
+        assert!(
+            text.contains("they agree") && text.contains("1.020"),
+            "{text}"
+        );
         let mut many = report();
         many.agents = (0..10).map(|_| many.agents[0].clone()).collect();
         let text = many.to_string();
@@ -320,7 +412,10 @@ mod tests {
     #[test]
     fn it_ends_with_a_sentence_and_fits_a_terminal() {
         let mut report = report();
-        report.agents.iter_mut().for_each(|agent| agent.cold = whole(123_450));
+        report
+            .agents
+            .iter_mut()
+            .for_each(|agent| agent.cold = whole(123_450));
         (report.image_bytes, report.registry_bytes) = (160 << 20, 160 << 20);
         report.agents[0].registry_bytes = (160 << 20) - 205;
         let text = report.to_string();
@@ -329,15 +424,28 @@ mod tests {
         for agents in [2, 3, 4, 5, 6, 7, 64] {
             let mut report = report.clone();
             report.agents.resize(agents, report.agents[2].clone());
-            (report.image_bytes, report.registry_bytes, report.registry_cuts) =
-                (10 << 30, (10 << 30) + (100 << 20), 100);
+            (
+                report.image_bytes,
+                report.registry_bytes,
+                report.registry_cuts,
+            ) = (10 << 30, (10 << 30) + (100 << 20), 100);
             report.agents[0].registry_bytes = 10 << 30;
             let text = report.to_string();
-            assert!(text.lines().all(|line| line.len() <= LINE_MAX) && text.contains("cut answers"), "{text}");
+            assert!(
+                text.lines().all(|line| line.len() <= LINE_MAX) && text.contains("cut answers"),
+                "{text}"
+            );
             assert!(text.ends_with(&format!("not {agents} times.\n")), "{text}");
         }
         report.warm_registry_bytes = 1;
-        assert!(report.to_string().lines().last().unwrap().starts_with("WRONG: "));
+        assert!(
+            report
+                .to_string()
+                .lines()
+                .last()
+                .unwrap()
+                .starts_with("WRONG: ")
+        );
     }
 
     #[test]

@@ -13,7 +13,13 @@ pub(super) struct Table(pub(super) Vec<Vec<String>>);
 
 impl Table {
     fn widths(&self) -> Vec<usize> {
-        let width = |column: usize| self.0.iter().map(|row| row[column].len()).max().unwrap_or(0);
+        let width = |column: usize| {
+            self.0
+                .iter()
+                .map(|row| row[column].len())
+                .max()
+                .unwrap_or(0)
+        };
         (0..self.0.first().map_or(0, Vec::len)).map(width).collect()
     }
 

@@ -81,7 +81,15 @@ impl Way<'_> {
     pub(super) async fn refusal(self, url: &Uri, answer: Response<Incoming>) -> Trouble {
         let status = answer.status();
         let by_source = matches!(self, Self::Source(_)) || is_passed_on(answer).await;
-        Trouble::Status { who: if by_source { source(url) } else { self.who(url) }, status, by_source }
+        Trouble::Status {
+            who: if by_source {
+                source(url)
+            } else {
+                self.who(url)
+            },
+            status,
+            by_source,
+        }
     }
 
     /// How long an answer may pause.
@@ -103,7 +111,9 @@ impl Way<'_> {
             Self::Agent(address) => address,
             Self::Source(upstream) => {
                 let asked = upstream.get(&Method::GET, url, headers).await;
-                return Ok(asked.map_err(|error| Trouble::Broken(explain(&error)))?.response);
+                return Ok(asked
+                    .map_err(|error| Trouble::Broken(explain(&error)))?
+                    .response);
             }
         };
         headers.extend(mark(options).map(|mark| (FILE_MARK, mark)));
@@ -111,7 +121,9 @@ impl Way<'_> {
         *request.uri_mut() = url.clone();
         *request.headers_mut() = headers;
         match timeout(AGENT_HEAD_MAX, ask_proxy(address, request)).await {
-            Ok(answer) => answer.map_err(|error| Trouble::Broken(format!("there is no agent: {error:#}"))),
+            Ok(answer) => {
+                answer.map_err(|error| Trouble::Broken(format!("there is no agent: {error:#}")))
+            }
             Err(_) => Err(Trouble::paused(&self.who(url), AGENT_HEAD_MAX)),
         }
     }
@@ -130,7 +142,11 @@ async fn is_passed_on(answer: Response<Incoming>) -> bool {
         StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => true,
         StatusCode::FORBIDDEN => {
             let said = Limited::new(answer.into_body(), NO_WAY_BYTES_MAX).collect();
-            let said = timeout(AGENT_PAUSE_MAX, said).await.ok().and_then(Result::ok).map(Collected::to_bytes);
+            let said = timeout(AGENT_PAUSE_MAX, said)
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .map(Collected::to_bytes);
             !said.is_some_and(|said| said.ends_with(NO_WAY))
         }
         _ => false,
@@ -140,7 +156,10 @@ async fn is_passed_on(answer: Response<Incoming>) -> bool {
 /// What the agent is told of the file.
 fn mark(options: &Options) -> Option<HeaderValue> {
     let mut form = form_urlencoded::Serializer::new(String::new());
-    for (name, value) in [("filter", &options.filter), ("identifier", &options.identifier)] {
+    for (name, value) in [
+        ("filter", &options.filter),
+        ("identifier", &options.identifier),
+    ] {
         if !value.is_empty() {
             form.append_pair(name, value);
         }
@@ -153,17 +172,30 @@ fn mark(options: &Options) -> Option<HeaderValue> {
 
 /// Why a source gave no answer, for a person. The agent's own words speak of its configuration.
 pub(super) fn explain(error: &OriginError) -> String {
-    let OriginError::Unreachable(error) = error else { return chain(error) };
+    let OriginError::Unreachable(error) = error else {
+        return chain(error);
+    };
     match error {
         UpstreamError::Dial(DialError::Untrusted { host, .. }) => {
-            format!("{host} shows a certificate of no trusted CA; name the CA's file with --cacerts")
+            format!(
+                "{host} shows a certificate of no trusted CA; name the CA's file with --cacerts"
+            )
         }
-        UpstreamError::Dial(DialError::Plain { host, .. }) => format!("{host} speaks HTTP, not HTTPS: ask for http://"),
+        UpstreamError::Dial(DialError::Plain { host, .. }) => {
+            format!("{host} speaks HTTP, not HTTPS: ask for http://")
+        }
         UpstreamError::Dial(DialError::Refused { host, reason }) => {
             format!("{host} is {reason}; nothing is fetched from there")
         }
-        UpstreamError::Dial(DialError::Proxy { host, proxy, reason }) => {
-            format!("no way to {host} through the proxy {proxy}, which the environment names: {}", chain(reason))
+        UpstreamError::Dial(DialError::Proxy {
+            host,
+            proxy,
+            reason,
+        }) => {
+            format!(
+                "no way to {host} through the proxy {proxy}, which the environment names: {}",
+                chain(reason)
+            )
         }
         error => chain(error),
     }

@@ -30,7 +30,9 @@ impl Expected {
             128 => format!("sha512:{text}"),
             _ => text,
         };
-        Digest::from_str(&named).map(Self::Digest).map_err(|error| format!("{error}, as in sha256:HEX"))
+        Digest::from_str(&named)
+            .map(Self::Digest)
+            .map_err(|error| format!("{error}, as in sha256:HEX"))
     }
 
     /// Reads what `md5sum` prints.
@@ -43,7 +45,9 @@ impl Expected {
         let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
         let bytes = bytes.filter(|_| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
         let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self::Md5).ok_or_else(|| "an MD5 has 32 hexadecimal digits".to_owned())
+        bytes
+            .map(Self::Md5)
+            .ok_or_else(|| "an MD5 has 32 hexadecimal digits".to_owned())
     }
 
     /// The name of the hash, and its value.
@@ -85,7 +89,10 @@ impl Check {
             };
             (expected, hash)
         });
-        Self { running: running.collect(), hashed: 0 }
+        Self {
+            running: running.collect(),
+            hashed: 0,
+        }
     }
 
     /// Begins again with the first byte.
@@ -101,7 +108,9 @@ impl Check {
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.hashed += bytes.len() as u64;
-        self.running.iter_mut().for_each(|(_, hash)| hash.update(bytes));
+        self.running
+            .iter_mut()
+            .for_each(|(_, hash)| hash.update(bytes));
     }
 
     /// Whether the bytes are the right ones.
@@ -110,7 +119,10 @@ impl Check {
             let (name, value) = expected.parts();
             let got = hash.finalize_reset();
             if *got != *value {
-                return Err(Mismatch { expected: *expected, got: format!("{name}:{}", hex(&got)) });
+                return Err(Mismatch {
+                    expected: *expected,
+                    got: format!("{name}:{}", hex(&got)),
+                });
             }
         }
         Ok(())
@@ -130,19 +142,37 @@ mod tests {
         let sha256 = Expected::digest(&format!("sha256:{SHA256}")).unwrap();
         assert_eq!(Expected::digest(&SHA256.to_uppercase()), Ok(sha256));
         assert_eq!(sha256.to_string(), format!("sha256:{SHA256}"));
-        assert_eq!(Expected::md5(&MD5.to_uppercase()).unwrap().to_string(), format!("md5:{MD5}"));
-        for wrong in ["", "sha1:a9993e36", "sha256:12", "é", &SHA256[1..], &format!("md5:{MD5}")] {
+        assert_eq!(
+            Expected::md5(&MD5.to_uppercase()).unwrap().to_string(),
+            format!("md5:{MD5}")
+        );
+        for wrong in [
+            "",
+            "sha1:a9993e36",
+            "sha256:12",
+            "é",
+            &SHA256[1..],
+            &format!("md5:{MD5}"),
+        ] {
             assert!(Expected::digest(wrong).is_err(), "{wrong}");
         }
-        for wrong in ["", &MD5[1..], &format!("{MD5}00"), "+10150983cd24fb0d6963f7d28e17f72", "éééééééééééééééé"]
-        {
+        for wrong in [
+            "",
+            &MD5[1..],
+            &format!("{MD5}00"),
+            "+10150983cd24fb0d6963f7d28e17f72",
+            "éééééééééééééééé",
+        ] {
             assert!(Expected::md5(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn every_expectation_has_to_be_met() {
-        let (sha256, md5) = (Expected::digest(SHA256).unwrap(), Expected::md5(MD5).unwrap());
+        let (sha256, md5) = (
+            Expected::digest(SHA256).unwrap(),
+            Expected::md5(MD5).unwrap(),
+        );
         let mut check = Check::new([sha256, md5]);
         check.update(b"ab");
         assert!(check.is_at(2) && !check.is_at(3));

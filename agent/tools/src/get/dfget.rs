@@ -58,19 +58,39 @@ pub struct Dfget {
     #[arg(hide_possible_values = true)]
     pattern: Pattern,
     /// Who calls, for the log and the source's.
-    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "",
+        hide_default_value = true
+    )]
     callsystem: String,
     /// Show a progress bar.
     #[arg(short = 'b', long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(default_value_t = false, hide_default_value = true, hide_possible_values = true, value_name = "BOOL")]
+    #[arg(
+        default_value_t = false,
+        hide_default_value = true,
+        hide_possible_values = true,
+        value_name = "BOOL"
+    )]
     showbar: bool,
     /// Write the log to standard output as well.
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(default_value_t = false, hide_default_value = true, hide_possible_values = true, value_name = "BOOL")]
+    #[arg(
+        default_value_t = false,
+        hide_default_value = true,
+        hide_possible_values = true,
+        value_name = "BOOL"
+    )]
     console: bool,
     /// Log more.
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(default_value_t = false, hide_default_value = true, hide_possible_values = true, value_name = "BOOL")]
+    #[arg(
+        default_value_t = false,
+        hide_default_value = true,
+        hide_possible_values = true,
+        value_name = "BOOL"
+    )]
     verbose: bool,
     #[command(flatten)]
     unused: Unused,
@@ -124,7 +144,10 @@ enum Pattern {
 }
 
 fn port(text: &str) -> Result<i64, String> {
-    let port = text.parse().ok().filter(|port| *port == 0 || PORTS.contains(port));
+    let port = text
+        .parse()
+        .ok()
+        .filter(|port| *port == 0 || PORTS.contains(port));
     port.ok_or_else(|| format!("a port is between {} and {}", PORTS.start(), PORTS.end()))
 }
 
@@ -189,7 +212,10 @@ impl Dfget {
     /// Takes from the configuration what the command line leaves open.
     fn complete(&mut self, file: File) {
         let options = &mut self.options;
-        options.locallimit = options.locallimit.or(file.local_limit).or(Some(LOCAL_LIMIT));
+        options.locallimit = options
+            .locallimit
+            .or(file.local_limit)
+            .or(Some(LOCAL_LIMIT));
         options.minrate = options.minrate.or(file.min_rate).or(Some(MIN_RATE));
         options.totallimit = options.totallimit.or(file.total_limit);
         options.home = options.home.take().or(file.work_home);
@@ -199,7 +225,9 @@ impl Dfget {
     pub fn run(mut self) -> LocalBoxFuture<'static, ExitCode> {
         Box::pin(async move {
             match self.command {
-                Some(Command::Version) => return terminal::print(&darter_common::version::version()),
+                Some(Command::Version) => {
+                    return terminal::print(&darter_common::version::version());
+                }
                 Some(Command::Server { .. }) => {
                     terminal::complain("dfget serves no peers; the agent does: darter agent");
                     return Code::Server.exit();
@@ -208,7 +236,9 @@ impl Dfget {
             }
             let (file, notes) = File::load();
             self.complete(file);
-            let Some(source) = self.url.take() else { return terminal::fail("say which file, with -u URL") };
+            let Some(source) = self.url.take() else {
+                return terminal::fail("say which file, with -u URL");
+            };
             let home = match home(&self.options) {
                 Ok(home) => home,
                 Err(error) => {
@@ -225,7 +255,11 @@ impl Dfget {
             notes.iter().for_each(|note| log.line(Level::Warn, note));
             log.line(
                 Level::Info,
-                &format!("target file path:{} callsystem:{}", target.path().display(), self.callsystem),
+                &format!(
+                    "target file path:{} callsystem:{}",
+                    target.path().display(),
+                    self.callsystem
+                ),
             );
 
             let (started, meter) = (Instant::now(), Meter::default());
@@ -236,12 +270,15 @@ impl Dfget {
             let done = self.download(&source, &target, &log, &meter).await;
             let seconds = started.elapsed().as_secs_f64();
             let (line, code) = match done {
-                Ok((bytes, reason)) => {
-                    (format!("download SUCCESS cost:{seconds:.3}s length:{bytes} reason:{reason}"), ExitCode::SUCCESS)
-                }
+                Ok((bytes, reason)) => (
+                    format!("download SUCCESS cost:{seconds:.3}s length:{bytes} reason:{reason}"),
+                    ExitCode::SUCCESS,
+                ),
                 Err(Failed(code, reason, message)) => {
                     let number = code as u32;
-                    let length = meter.total().map_or_else(|| "-1".to_owned(), |length| length.to_string());
+                    let length = meter
+                        .total()
+                        .map_or_else(|| "-1".to_owned(), |length| length.to_string());
                     let line = format!(
                         "download FAIL({number}) cost:{seconds:.3}s length:{length} reason:{reason} error:{message}"
                     );
@@ -266,27 +303,46 @@ impl Dfget {
             terminal::complain(line);
             log.line(Level::Warn, line);
         }
-        let caller = if self.callsystem.is_empty() { String::new() } else { format!(" ({})", self.callsystem) };
+        let caller = if self.callsystem.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", self.callsystem)
+        };
         let call = Call::new(source, &self.options, &caller);
         let mut call = call.map_err(|error| Failed(Code::Prepare, 0, format!("{error:#}")))?;
         if self.pattern == Pattern::Source {
             call.go_straight();
         }
-        let style = if self.showbar { Style::choose(false) } else { Style::Silent };
+        let style = if self.showbar {
+            Style::choose(false)
+        } else {
+            Style::Silent
+        };
         let progress = Progress::new(style, meter);
-        let name = target.path().file_name().unwrap_or_default().to_string_lossy();
+        let name = target
+            .path()
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy();
         let tell = |event: &Event<'_>| {
             log.line(Level::Debug, &format!("{event:?}"));
             match event {
                 Event::Agent(address) => {
-                    say(format_args!("client:{} connected to node:{address}", self.ip()));
+                    say(format_args!(
+                        "client:{} connected to node:{address}",
+                        self.ip()
+                    ));
                     say(format_args!("start download by dragonfly..."));
                 }
                 Event::Left(Straight::Broken | Straight::Wrong, trouble) => say(format_args!(
                     "failed to download by dragonfly: {trouble}, and start try to download from source"
                 )),
-                Event::Source => say(format_args!("start download {name} from the source station")),
-                Event::Left(_, trouble) | Event::Again(trouble) => log.line(Level::Warn, &trouble.to_string()),
+                Event::Source => say(format_args!(
+                    "start download {name} from the source station"
+                )),
+                Event::Left(_, trouble) | Event::Again(trouble) => {
+                    log.line(Level::Warn, &trouble.to_string())
+                }
                 Event::Anew | Event::GoneOn(_) => {}
             }
         };
@@ -294,13 +350,17 @@ impl Dfget {
         match bounded(fetch, self.options.timeout).await {
             Ok(Ok(got)) => Ok((got.bytes, reason(got.straight))),
             Ok(Err(failure)) => Err(Failed::from(&failure)),
-            Err(ended @ (Ended::Late | Ended::Stopped)) => Err(Failed(Code::Download, 0, ended.to_string())),
+            Err(ended @ (Ended::Late | Ended::Stopped)) => {
+                Err(Failed(Code::Download, 0, ended.to_string()))
+            }
         }
     }
 
     /// The address that v1 would have served peers at.
     fn ip(&self) -> std::net::IpAddr {
-        self.unused.ip.unwrap_or(std::net::Ipv4Addr::LOCALHOST.into())
+        self.unused
+            .ip
+            .unwrap_or(std::net::Ipv4Addr::LOCALHOST.into())
     }
 }
 
@@ -311,14 +371,23 @@ fn say(line: fmt::Arguments<'_>) {
 
 /// What v1 called one call: process and time.
 fn sign() -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    format!("{}-{}.{:03}", std::process::id(), now.as_secs(), now.subsec_millis())
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    format!(
+        "{}-{}.{:03}",
+        std::process::id(),
+        now.as_secs(),
+        now.subsec_millis()
+    )
 }
 
 /// Whether the program was called by this name.
 #[must_use]
 pub fn is_called(program: Option<&OsString>) -> bool {
-    program.and_then(|program| Path::new(program).file_name()).is_some_and(|name| name == NAME)
+    program
+        .and_then(|program| Path::new(program).file_name())
+        .is_some_and(|name| name == NAME)
 }
 
 /// Where v1 kept what it wrote of itself.

@@ -39,8 +39,9 @@ const INDEX_BYTES_MAX: usize = 32 * 1024 * 1024;
 const INDEX_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The target of a link, in any quotes or none.
-static LINK: LazyLock<Option<Regex>> =
-    LazyLock::new(|| Regex::new(r#"(?is)<a\s[^>]*?href\s*=\s*(?:"([^"]*)"|'([^']*)'|([^\s"'>]+))"#).ok());
+static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
+    Regex::new(r#"(?is)<a\s[^>]*?href\s*=\s*(?:"([^"]*)"|'([^']*)'|([^\s"'>]+))"#).ok()
+});
 
 /// What an index leads to.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,7 +68,11 @@ pub(super) async fn run(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode
     if !root.path().ends_with('/') {
         root.set_path(&format!("{}/", root.path()));
     }
-    let folder = call.options.output.clone().or_else(|| name::of(&root).map(PathBuf::from));
+    let folder = call
+        .options
+        .output
+        .clone()
+        .or_else(|| name::of(&root).map(PathBuf::from));
     let folder = folder.unwrap_or_else(|| PathBuf::from("."));
     let (timeout, mut count) = (call.options.timeout, Count::default());
     let ended = bounded(walk(&mut call, root, &folder, style, &mut count), timeout).await;
@@ -75,8 +80,17 @@ pub(super) async fn run(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode
 }
 
 /// Says what came of a call for many files.
-pub(super) fn tell(folder: &Path, ended: Result<anyhow::Result<()>, Ended>, count: &Count, style: Style) -> ExitCode {
-    let Count { fetched, same, failed } = *count;
+pub(super) fn tell(
+    folder: &Path,
+    ended: Result<anyhow::Result<()>, Ended>,
+    count: &Count,
+    style: Style,
+) -> ExitCode {
+    let Count {
+        fetched,
+        same,
+        failed,
+    } = *count;
     let mut line = format!("{}: {fetched} files fetched", folder.display());
     for (number, what) in [(same, "here already"), (failed, "failed")] {
         if number > 0 {
@@ -96,7 +110,13 @@ pub(super) fn tell(folder: &Path, ended: Result<anyhow::Result<()>, Ended>, coun
     }
 }
 
-async fn walk(call: &mut Call<'_>, root: Url, folder: &Path, style: Style, count: &mut Count) -> anyhow::Result<()> {
+async fn walk(
+    call: &mut Call<'_>,
+    root: Url,
+    folder: &Path,
+    style: Style,
+    count: &mut Count,
+) -> anyhow::Result<()> {
     let mut seen = BTreeSet::from([root.clone()]);
     let mut folders = VecDeque::from([(root, PathBuf::new(), 0)]);
     while let Some((url, below, depth)) = folders.pop_front() {
@@ -122,9 +142,17 @@ async fn walk(call: &mut Call<'_>, root: Url, folder: &Path, style: Style, count
 
 /// Gets one file, unless it is here. One that fails does not keep the others, unless it is for the password: each further question could
 /// lock the account.
-async fn file(call: &mut Call<'_>, url: &Url, path: &Path, style: Style, count: &mut Count) -> anyhow::Result<()> {
+async fn file(
+    call: &mut Call<'_>,
+    url: &Url,
+    path: &Path,
+    style: Style,
+    count: &mut Count,
+) -> anyhow::Result<()> {
     let asked = ask(call, &Method::HEAD, url).await.ok();
-    let refused = asked.as_ref().is_some_and(|asked| asked.response.status() == StatusCode::UNAUTHORIZED);
+    let refused = asked
+        .as_ref()
+        .is_some_and(|asked| asked.response.status() == StatusCode::UNAUTHORIZED);
     if refused && call.headers.contains_key(AUTHORIZATION) {
         count.failed += 1;
         bail!(
@@ -141,15 +169,26 @@ async fn file(call: &mut Call<'_>, url: &Url, path: &Path, style: Style, count: 
         && let Some((_, modified)) = there
     {
         // Without it the file is fetched once more the next time.
-        let _ = File::options().write(true).open(path).and_then(|file| file.set_modified(modified));
+        let _ = File::options()
+            .write(true)
+            .open(path)
+            .and_then(|file| file.set_modified(modified));
     }
     Ok(())
 }
 
 /// Gets one file of many, and says what came of it.
-pub(super) async fn get(call: &mut Call<'_>, url: &Url, path: &Path, style: Style, count: &mut Count) -> bool {
+pub(super) async fn get(
+    call: &mut Call<'_>,
+    url: &Url,
+    path: &Path,
+    style: Style,
+    count: &mut Count,
+) -> bool {
     let result = match Target::new(path) {
-        Ok(target) => show(call, url, &target, style, &Meter::default()).await.map_err(|error| chain(&error)),
+        Ok(target) => show(call, url, &target, style, &Meter::default())
+            .await
+            .map_err(|error| chain(&error)),
         Err(error) => Err(chain(&error)),
     };
     match &result {
@@ -170,30 +209,47 @@ pub(super) async fn get(call: &mut Call<'_>, url: &Url, path: &Path, style: Styl
 /// Length and date of a file at its source.
 fn look(asked: &Asked) -> Option<(u64, SystemTime)> {
     let modified = asked.response.headers().get(LAST_MODIFIED)?.to_str().ok()?;
-    Some((asked.blob_length()?, httpdate::parse_http_date(modified).ok()?))
+    Some((
+        asked.blob_length()?,
+        httpdate::parse_http_date(modified).ok()?,
+    ))
 }
 
 /// Length and date, in whole seconds, of a file here.
 fn here(path: &Path) -> Option<(u64, SystemTime)> {
     let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
-    let seconds = metadata.modified().ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs();
+    let seconds = metadata
+        .modified()
+        .ok()?
+        .duration_since(UNIX_EPOCH)
+        .ok()?
+        .as_secs();
     Some((metadata.len(), UNIX_EPOCH + Duration::from_secs(seconds)))
 }
 
 async fn ask(call: &Call<'_>, method: &Method, url: &Url) -> Result<Asked, OriginError> {
-    let uri: Uri = url.as_str().parse().map_err(|_| OriginError::Broken("its index has a URL that is none"))?;
+    let uri: Uri = url
+        .as_str()
+        .parse()
+        .map_err(|_| OriginError::Broken("its index has a URL that is none"))?;
     let headers: HeaderMap = call.headers.clone();
     call.upstream.get(method, &uri, headers).await
 }
 
 /// The text of an index. It is always the source's: an agent has nothing to share of it.
 async fn index(call: &Call<'_>, url: &Url) -> anyhow::Result<String> {
-    let asked = ask(call, &Method::GET, url).await.map_err(|error| anyhow!(explain(&error)))?;
+    let asked = ask(call, &Method::GET, url)
+        .await
+        .map_err(|error| anyhow!(explain(&error)))?;
     let (head, body) = asked.response.into_parts();
     if !head.status.is_success() {
         bail!("{url} answered {}", head.status);
     }
-    let kind = head.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    let kind = head
+        .headers
+        .get(CONTENT_TYPE)
+        .and_then(|kind| kind.to_str().ok())
+        .unwrap_or_default();
     if !kind.to_ascii_lowercase().contains("html") {
         bail!("{url} is no index of a folder: it is not HTML");
     }
@@ -206,33 +262,62 @@ async fn index(call: &Call<'_>, url: &Url) -> anyhow::Result<String> {
 
 /// What an index at `url` leads to below itself. Other links are for people: to the folder above, to other orders of the same list.
 fn links(url: &Url, below: &Path, html: &str) -> BTreeSet<Link> {
-    let Some(pattern) = &*LINK else { return BTreeSet::new() };
-    let targets = pattern.captures_iter(html).filter_map(|found| found.iter().skip(1).flatten().next());
-    targets.filter_map(|target| link(url, below, &unescaped(target.as_str()))).collect()
+    let Some(pattern) = &*LINK else {
+        return BTreeSet::new();
+    };
+    let targets = pattern
+        .captures_iter(html)
+        .filter_map(|found| found.iter().skip(1).flatten().next());
+    targets
+        .filter_map(|target| link(url, below, &unescaped(target.as_str())))
+        .collect()
 }
 
 fn link(base: &Url, below: &Path, target: &str) -> Option<Link> {
     let mut url = base.join(target).ok()?;
     url.set_fragment(None);
-    let rest = url.as_str().strip_prefix(base.as_str()).filter(|_| url.query().is_none())?;
-    let (rest, is_folder) = rest.strip_suffix('/').map_or((rest, false), |rest| (rest, true));
+    let rest = url
+        .as_str()
+        .strip_prefix(base.as_str())
+        .filter(|_| url.query().is_none())?;
+    let (rest, is_folder) = rest
+        .strip_suffix('/')
+        .map_or((rest, false), |rest| (rest, true));
     let mut path = below.to_owned();
     for part in rest.split('/') {
         path.push(name::plain(part)?);
     }
-    Some(Link { url, path, is_folder })
+    Some(Link {
+        url,
+        path,
+        is_folder,
+    })
 }
 
 /// Where the links of an index lead and where they would stand, for the targets in `fuzz/`.
 #[cfg(feature = "fuzzing")]
 pub fn leads(url: &Url, html: &str) -> Vec<(Url, PathBuf)> {
-    links(url, Path::new("in"), html).into_iter().map(|link| (link.url, link.path)).collect()
+    links(url, Path::new("in"), html)
+        .into_iter()
+        .map(|link| (link.url, link.path))
+        .collect()
 }
 
 /// A text without the entities that web servers write in links.
 fn unescaped(text: &str) -> String {
-    let entities = [("&quot;", "\""), ("&#34;", "\""), ("&#x27;", "'"), ("&#39;", "'"), ("&lt;", "<"), ("&gt;", ">")];
-    let text = entities.iter().fold(text.to_owned(), |text, (entity, character)| text.replace(entity, character));
+    let entities = [
+        ("&quot;", "\""),
+        ("&#34;", "\""),
+        ("&#x27;", "'"),
+        ("&#39;", "'"),
+        ("&lt;", "<"),
+        ("&gt;", ">"),
+    ];
+    let text = entities
+        .iter()
+        .fold(text.to_owned(), |text, (entity, character)| {
+            text.replace(entity, character)
+        });
     // Last, or `&amp;lt;` becomes `<`.
     text.replace("&amp;", "&")
 }
@@ -245,7 +330,10 @@ mod tests {
     /// Paths and whether they are folders.
     fn found(html: &str) -> Vec<(String, bool)> {
         let links = links(&"http://h/pool/".parse().unwrap(), Path::new("in"), html);
-        links.into_iter().map(|link| (link.path.display().to_string(), link.is_folder)).collect()
+        links
+            .into_iter()
+            .map(|link| (link.path.display().to_string(), link.is_folder))
+            .collect()
     }
 
     #[test]
@@ -264,7 +352,10 @@ mod tests {
         ];
         let mut found = found(html);
         found.sort();
-        assert_eq!(found, expected.map(|(path, is_folder)| (path.to_owned(), is_folder)));
+        assert_eq!(
+            found,
+            expected.map(|(path, is_folder)| (path.to_owned(), is_folder))
+        );
     }
 
     #[test]

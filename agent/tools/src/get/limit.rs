@@ -34,13 +34,21 @@ impl Limits {
     /// `local` bytes per second, or no limit where that is 0, and what `share` gives.
     pub(super) fn new(local: u64, share: Option<Share>) -> Self {
         let rate = Arc::new(AtomicU64::new(local));
-        Self { limit: RateLimit::following(rate.clone()), rate, local, share }
+        Self {
+            limit: RateLimit::following(rate.clone()),
+            rate,
+            local,
+            share,
+        }
     }
 
     /// Waits until `bytes`, which have come, are within the limits.
     pub(super) async fn pass(&mut self, bytes: usize) {
         let all = self.share.as_mut().map(Share::rate);
-        let rate = [self.local, all.unwrap_or(0)].into_iter().filter(|rate| *rate > 0).min();
+        let rate = [self.local, all.unwrap_or(0)]
+            .into_iter()
+            .filter(|rate| *rate > 0)
+            .min();
         self.rate.store(rate.unwrap_or(0), Ordering::Relaxed);
         self.limit.count(bytes as u64);
         self.limit.clear().await;
@@ -63,7 +71,11 @@ impl Share {
         std::fs::create_dir_all(&folder)?;
         let mut own = None;
         for place in 0..PLACES {
-            let file = File::options().create(true).truncate(false).write(true).open(folder.join(place.to_string()))?;
+            let file = File::options()
+                .create(true)
+                .truncate(false)
+                .write(true)
+                .open(folder.join(place.to_string()))?;
             match file.try_lock() {
                 Ok(()) => {
                     own = Some((place, file));
@@ -73,7 +85,13 @@ impl Share {
                 Err(TryLockError::Error(error)) => return Err(error),
             }
         }
-        let mut share = Self { folder, own, total, rate: total, counted: Instant::now() };
+        let mut share = Self {
+            folder,
+            own,
+            total,
+            rate: total,
+            counted: Instant::now(),
+        };
         share.count();
         Ok(share)
     }
@@ -91,9 +109,14 @@ impl Share {
         let mut others = 0;
         for place in (0..PLACES).filter(|place| Some(*place) != own) {
             // Places are taken from the first on, and their files stay.
-            let Ok(file) = File::open(self.folder.join(place.to_string())) else { break };
+            let Ok(file) = File::open(self.folder.join(place.to_string())) else {
+                break;
+            };
             // Shared, so that those who count do not count each other.
-            others += u64::from(matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)));
+            others += u64::from(matches!(
+                file.try_lock_shared(),
+                Err(TryLockError::WouldBlock)
+            ));
         }
         self.rate = (self.total / (others + 1)).max(1);
         self.counted = Instant::now();

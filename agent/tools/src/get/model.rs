@@ -37,34 +37,56 @@ const READ_BYTES: usize = 1 << 20;
 
 /// The hub that the environment names. One on this machine is the agent, which is asked anyway.
 pub(super) fn hub() -> String {
-    let named = std::env::var(ENDPOINT).ok().and_then(|named| named.parse::<Url>().ok());
+    let named = std::env::var(ENDPOINT)
+        .ok()
+        .and_then(|named| named.parse::<Url>().ok());
     let is_elsewhere = |hub: &Url| match hub.host() {
         Some(url::Host::Domain(name)) => name != "localhost",
         Some(url::Host::Ipv4(ip)) => !ip.is_loopback(),
         Some(url::Host::Ipv6(ip)) => !ip.is_loopback(),
         None => false,
     };
-    named.filter(is_elsewhere).map_or_else(|| model::HUB.to_owned(), String::from)
+    named
+        .filter(is_elsewhere)
+        .map_or_else(|| model::HUB.to_owned(), String::from)
 }
 
 /// `darter get hf://ORG/MODEL`.
 pub(super) async fn run(mut call: Call<'_>, model: &Model, style: Style) -> ExitCode {
     let called = model.to_string();
-    let folder = call.options.output.clone().unwrap_or_else(|| PathBuf::from(called.rsplit('/').next().unwrap_or(".")));
+    let folder = call
+        .options
+        .output
+        .clone()
+        .unwrap_or_else(|| PathBuf::from(called.rsplit('/').next().unwrap_or(".")));
     let (timeout, mut count) = (call.options.timeout, Count::default());
     let ended = bounded(all(&mut call, model, &folder, style, &mut count), timeout).await;
     index::tell(&folder, ended, &count, style)
 }
 
-async fn all(call: &mut Call<'_>, model: &Model, folder: &Path, style: Style, count: &mut Count) -> anyhow::Result<()> {
+async fn all(
+    call: &mut Call<'_>,
+    model: &Model,
+    folder: &Path,
+    style: Style,
+    count: &mut Count,
+) -> anyhow::Result<()> {
     let hub = hub();
     let list = list(call, model, &hub).await?;
     for file in &list.siblings {
-        let url = model.url(&hub, list.sha.as_deref(), &file.path).and_then(|url| url.to_string().parse().ok());
-        let url: Url = url.with_context(|| format!("{model} has a file that cannot be asked for"))?;
+        let url = model
+            .url(&hub, list.sha.as_deref(), &file.path)
+            .and_then(|url| url.to_string().parse().ok());
+        let url: Url =
+            url.with_context(|| format!("{model} has a file that cannot be asked for"))?;
         let parts: Option<PathBuf> = file.path.split('/').map(name::plain).collect();
         let path = folder.join(parts.with_context(|| format!("{url} cannot be named here"))?);
-        let digest = file.lfs.as_ref().map(|lfs| Expected::digest(&lfs.sha256)).transpose().map_err(|e| anyhow!(e))?;
+        let digest = file
+            .lfs
+            .as_ref()
+            .map(|lfs| Expected::digest(&lfs.sha256))
+            .transpose()
+            .map_err(|e| anyhow!(e))?;
         if let Some(Expected::Digest(Digest::Sha256(wanted))) = digest
             && is_here(&path, file.size, wanted).await
         {
@@ -94,18 +116,32 @@ async fn is_here(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool {
         }
         Some(<[u8; 32]>::from(hasher.finalize()) == sha256)
     };
-    tokio::task::spawn_blocking(hash).await.ok().flatten().unwrap_or(false)
+    tokio::task::spawn_blocking(hash)
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or(false)
 }
 
 async fn list(call: &Call<'_>, model: &Model, hub: &str) -> anyhow::Result<List> {
     let url = model.list(hub).context("the hub has no URL")?;
-    let asked = call.upstream.get(&Method::GET, &url, call.headers.clone()).await;
-    let (head, body) = asked.map_err(|error| anyhow!(explain(&error)))?.response.into_parts();
+    let asked = call
+        .upstream
+        .get(&Method::GET, &url, call.headers.clone())
+        .await;
+    let (head, body) = asked
+        .map_err(|error| anyhow!(explain(&error)))?
+        .response
+        .into_parts();
     if !head.status.is_success() {
-        bail!("{url} answered {}: {model} is not there, or {TOKEN} has no access to it", head.status);
+        bail!(
+            "{url} answered {}: {model} is not there, or {TOKEN} has no access to it",
+            head.status
+        );
     }
     match timeout(LIST_TIMEOUT, Limited::new(body, LIST_BYTES_MAX).collect()).await {
-        Ok(Ok(list)) => serde_json::from_slice(&list.to_bytes()).with_context(|| format!("{url} is no list of files")),
+        Ok(Ok(list)) => serde_json::from_slice(&list.to_bytes())
+            .with_context(|| format!("{url} is no list of files")),
         _ => bail!("{url} broke off, took too long, or is too long"),
     }
 }

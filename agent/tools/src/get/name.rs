@@ -7,14 +7,21 @@ use url::Url;
 
 /// The name for a URL's file: the last part of its path. None where that is no name, as at the root of a host.
 pub(super) fn of(url: &Url) -> Option<String> {
-    url.path_segments()?.rfind(|part| !part.is_empty()).and_then(plain)
+    url.path_segments()?
+        .rfind(|part| !part.is_empty())
+        .and_then(plain)
 }
 
 /// One part of a URL's path as a file's name: as people write it where that is a name, else as it stands in the URL. So a part
 /// that hides a `/` stays one part.
 pub(super) fn plain(part: &str) -> Option<String> {
-    let decoded = percent_decode_str(part).decode_utf8().ok().filter(|name| is_name(name));
-    decoded.map(std::borrow::Cow::into_owned).or_else(|| is_name(part).then(|| part.to_owned()))
+    let decoded = percent_decode_str(part)
+        .decode_utf8()
+        .ok()
+        .filter(|name| is_name(name));
+    decoded
+        .map(std::borrow::Cow::into_owned)
+        .or_else(|| is_name(part).then(|| part.to_owned()))
 }
 
 /// Whether a text is the name of something in a folder, and nothing that a terminal obeys.
@@ -39,7 +46,10 @@ mod tests {
             ("http://h/two%20words%20%C3%A9.txt", Some("two words é.txt")),
             ("http://h/zwei wörter.txt", Some("zwei wörter.txt")),
             ("http://h/a%2Fb", Some("a%2Fb")),
-            ("http://h/..%2F..%2Fetc%2Fpasswd", Some("..%2F..%2Fetc%2Fpasswd")),
+            (
+                "http://h/..%2F..%2Fetc%2Fpasswd",
+                Some("..%2F..%2Fetc%2Fpasswd"),
+            ),
             ("http://h/a%00b", Some("a%00b")),
             ("http://h/a%1B%5B2Jb", Some("a%1B%5B2Jb")),
             ("http://h/%FF", Some("%FF")),
@@ -52,7 +62,13 @@ mod tests {
         ] {
             assert_eq!(of(&url.parse().unwrap()).as_deref(), name, "{url}");
         }
-        for (part, name) in [("", None), (".", None), ("..", None), ("%2e%2e", Some("%2e%2e")), ("a/b", None)] {
+        for (part, name) in [
+            ("", None),
+            (".", None),
+            ("..", None),
+            ("%2e%2e", Some("%2e%2e")),
+            ("a/b", None),
+        ] {
             assert_eq!(plain(part).as_deref(), name, "{part}");
         }
     }

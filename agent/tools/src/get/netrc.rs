@@ -33,18 +33,29 @@ enum Next {
 }
 
 /// Looks a host up, and on it a user if one is named.
-pub(super) fn find(text: &str, host: &str, user: Option<&str>) -> Result<Option<Credentials>, Unclosed> {
+pub(super) fn find(
+    text: &str,
+    host: &str,
+    user: Option<&str>,
+) -> Result<Option<Credentials>, Unclosed> {
     let host = host.trim_matches(['[', ']']);
     let fits = |entry: &Entry| {
-        entry.machine.as_ref().is_none_or(|machine| machine.eq_ignore_ascii_case(host))
+        entry
+            .machine
+            .as_ref()
+            .is_none_or(|machine| machine.eq_ignore_ascii_case(host))
             && (entry.login.is_some() || entry.password.is_some())
             && user.is_none_or(|user| entry.login.as_ref().is_none_or(|login| login == user))
     };
     let found = entries(text)?.into_iter().find(fits);
-    Ok(found.map(|Entry { login, password, .. }| Credentials {
-        user: user.map(str::to_owned).or(login).unwrap_or_default(),
-        password: password.unwrap_or_default(),
-    }))
+    Ok(found.map(
+        |Entry {
+             login, password, ..
+         }| Credentials {
+            user: user.map(str::to_owned).or(login).unwrap_or_default(),
+            password: password.unwrap_or_default(),
+        },
+    ))
 }
 
 fn entries(text: &str) -> Result<Vec<Entry>, Unclosed> {
@@ -69,7 +80,10 @@ fn entries(text: &str) -> Result<Vec<Entry>, Unclosed> {
                     }
                     _ => {}
                 },
-                (Next::Machine, _) => entries.push(Entry { machine: Some(word), ..Entry::default() }),
+                (Next::Machine, _) => entries.push(Entry {
+                    machine: Some(word),
+                    ..Entry::default()
+                }),
                 (Next::Login, Some(entry)) => entry.login = Some(word),
                 (Next::Password, Some(entry)) => entry.password = Some(word),
                 (Next::Login | Next::Password | Next::Nothing, _) => {}
@@ -119,7 +133,9 @@ mod tests {
     use super::*;
 
     fn found(text: &str, host: &str, user: Option<&str>) -> Option<(String, String)> {
-        find(text, host, user).unwrap().map(|found| (found.user, found.password))
+        find(text, host, user)
+            .unwrap()
+            .map(|found| (found.user, found.password))
     }
 
     fn pair(user: &str, password: &str) -> Option<(String, String)> {
@@ -134,14 +150,24 @@ mod tests {
         assert_eq!(found(file, "h.example", None), pair("me", "p w\"x"));
         assert_eq!(found(file, "h.example", Some("you")), pair("you", "yours"));
         assert_eq!(found(file, "elsewhere.h.example", None), pair("d", "d"));
-        assert_eq!(found("machine h password only", "h", None), pair("", "only"));
+        assert_eq!(
+            found("machine h password only", "h", None),
+            pair("", "only")
+        );
         assert_eq!(found("machine h login only", "h", None), pair("only", ""));
-        assert_eq!(found("machine ::1 login a password b", "[::1]", None), pair("a", "b"));
-        let file = "macdef m\n machine h login mac password mac\n\nmachine h login a account x password b";
+        assert_eq!(
+            found("machine ::1 login a password b", "[::1]", None),
+            pair("a", "b")
+        );
+        let file =
+            "macdef m\n machine h login mac password mac\n\nmachine h login a account x password b";
         assert_eq!(found(file, "h", None), pair("a", "b"));
         assert_eq!(found("machine h login a password b", "i", None), None);
         assert_eq!(found("machine h login a password b", "h", Some("c")), None);
         assert_eq!(found("", "h", None), None);
-        assert_eq!(find("machine h\nlogin \"a password b", "h", None), Err(Unclosed(2)));
+        assert_eq!(
+            find("machine h\nlogin \"a password b", "h", None),
+            Err(Unclosed(2))
+        );
     }
 }

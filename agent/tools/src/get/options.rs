@@ -75,10 +75,22 @@ pub struct Options {
     /// URL parameters that tell no files apart, as 'A&B'.
     ///
     /// With 'Expires&Signature', for example, all signed URLs of a file are that one file.
-    #[arg(short, long, value_name = "NAMES", default_value = "", hide_default_value = true)]
+    #[arg(
+        short,
+        long,
+        value_name = "NAMES",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub filter: String,
     /// Tells files apart that have the same URL.
-    #[arg(short, long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    #[arg(
+        short,
+        long,
+        value_name = "TEXT",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub identifier: String,
     /// The agent's HOST:PORT, or none.
     ///
@@ -90,14 +102,24 @@ pub struct Options {
     ///
     /// The source is not asked then.
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(default_value_t = false, hide_default_value = true, hide_possible_values = true, value_name = "BOOL")]
+    #[arg(
+        default_value_t = false,
+        hide_default_value = true,
+        hide_possible_values = true,
+        value_name = "BOOL"
+    )]
     pub notbs: bool,
     /// More CAs to trust, in PEM. Goes past the agent.
     #[arg(long, value_name = "FILE,...", value_delimiter = ',')]
     pub cacerts: Vec<PathBuf>,
     /// Believe whoever answers. Goes past the agent.
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(default_value_t = false, hide_default_value = true, hide_possible_values = true, value_name = "BOOL")]
+    #[arg(
+        default_value_t = false,
+        hide_default_value = true,
+        hide_possible_values = true,
+        value_name = "BOOL"
+    )]
     pub insecure: bool,
     /// Give up after this time, as in 90s or 1h30m.
     #[arg(short = 'e', long, value_name = "TIME", value_parser = quantity::duration)]
@@ -137,11 +159,20 @@ impl FromStr for Agent {
         }
         // A variable that is set to nothing is not set.
         let text = if text.is_empty() { AGENT } else { text };
-        let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
-        let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
+        let address = text
+            .strip_prefix("http://")
+            .unwrap_or(text)
+            .trim_end_matches('/');
+        let port = address
+            .rsplit_once(':')
+            .filter(|(host, _)| !host.is_empty())
+            .map(|(_, port)| port.parse::<u16>());
         match port {
             Some(Ok(port)) if port > 0 => Ok(Self::At(address.to_owned())),
-            _ => Err("the agent's proxy is at HOST:PORT, as in 127.0.0.1:65001; none is no agent".to_owned()),
+            _ => Err(
+                "the agent's proxy is at HOST:PORT, as in 127.0.0.1:65001; none is no agent"
+                    .to_owned(),
+            ),
         }
     }
 }
@@ -160,7 +191,12 @@ pub struct Source {
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A query may hold a signature.
-        write!(f, "Source({}{})", self.url.host_str().unwrap_or_default(), self.url.path())
+        write!(
+            f,
+            "Source({}{})",
+            self.url.host_str().unwrap_or_default(),
+            self.url.path()
+        )
     }
 }
 
@@ -177,12 +213,23 @@ impl FromStr for Source {
             return Err(wrong());
         }
         let authorization = authorization(&url);
-        let user = percent_decode_str(url.username()).decode_utf8_lossy().into_owned();
-        if url.set_username("").and_then(|()| url.set_password(None)).is_err() {
+        let user = percent_decode_str(url.username())
+            .decode_utf8_lossy()
+            .into_owned();
+        if url
+            .set_username("")
+            .and_then(|()| url.set_password(None))
+            .is_err()
+        {
             return Err(wrong());
         }
         url.set_fragment(None);
-        Ok(Self { url, model: None, user: Some(user).filter(|user| !user.is_empty()), authorization })
+        Ok(Self {
+            url,
+            model: None,
+            user: Some(user).filter(|user| !user.is_empty()),
+            authorization,
+        })
     }
 }
 
@@ -190,12 +237,25 @@ impl Source {
     /// A model, or a file of one, for whoever the environment says.
     fn of_model(model: Model) -> Result<Self, String> {
         let hub = hub();
-        let url = model.file.as_ref().map_or_else(|| model.list(&hub), |file| model.url(&hub, None, file));
-        let url = url.and_then(|url| url.to_string().parse().ok()).ok_or("the hub's URL is none")?;
+        let url = model
+            .file
+            .as_ref()
+            .map_or_else(|| model.list(&hub), |file| model.url(&hub, None, file));
+        let url = url
+            .and_then(|url| url.to_string().parse().ok())
+            .ok_or("the hub's URL is none")?;
         let token = std::env::var(TOKEN).ok().filter(|token| !token.is_empty());
-        let mut authorization = token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
-        authorization.iter_mut().for_each(|value| value.set_sensitive(true));
-        Ok(Self { url, model: Some(model).filter(|model| model.file.is_none()), user: None, authorization })
+        let mut authorization =
+            token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
+        authorization
+            .iter_mut()
+            .for_each(|value| value.set_sensitive(true));
+        Ok(Self {
+            url,
+            model: Some(model).filter(|model| model.file.is_none()),
+            user: None,
+            authorization,
+        })
     }
 }
 
@@ -225,9 +285,15 @@ impl Options {
     pub(super) fn headers_for(&self, source: &Source, caller: &str) -> anyhow::Result<HeaderMap> {
         let mut headers = HeaderMap::new();
         let program = format!("darter/{}{caller}", env!("CARGO_PKG_VERSION"));
-        headers.extend(HeaderValue::try_from(program).ok().map(|program| (USER_AGENT, program)));
+        headers.extend(
+            HeaderValue::try_from(program)
+                .ok()
+                .map(|program| (USER_AGENT, program)),
+        );
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        let authorization = self.looked_up(source)?.or_else(|| source.authorization.clone());
+        let authorization = self
+            .looked_up(source)?
+            .or_else(|| source.authorization.clone());
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
         // The caller's replace those above, and stand beside each other.
         let mut own = HeaderMap::new();
@@ -247,12 +313,21 @@ impl Options {
         };
         let file = match &self.netrc_file {
             Some(file) => file.clone(),
-            None if self.netrc => usual().context("there is no home folder: name the file with --netrc-file")?,
+            None if self.netrc => {
+                usual().context("there is no home folder: name the file with --netrc-file")?
+            }
             None => return Ok(None),
         };
-        let text = fs::read_to_string(&file).with_context(|| format!("{} cannot be read", file.display()))?;
-        let found = netrc::find(&text, source.url.host_str().unwrap_or_default(), source.user.as_deref());
-        let Some(found) = found.with_context(|| file.display().to_string())? else { return Ok(None) };
+        let text = fs::read_to_string(&file)
+            .with_context(|| format!("{} cannot be read", file.display()))?;
+        let found = netrc::find(
+            &text,
+            source.url.host_str().unwrap_or_default(),
+            source.user.as_deref(),
+        );
+        let Some(found) = found.with_context(|| file.display().to_string())? else {
+            return Ok(None);
+        };
         let mut value = HeaderValue::try_from(found.authorization())?;
         value.set_sensitive(true);
         Ok(Some(value))
@@ -262,8 +337,9 @@ impl Options {
     pub(super) fn identity(&self, url: &Url) -> String {
         let filtered: Vec<&str> = self.filter.split('&').collect();
         let query = url.query().unwrap_or_default().split('&');
-        let query: Vec<&str> =
-            query.filter(|pair| !filtered.contains(&pair.split('=').next().unwrap_or_default())).collect();
+        let query: Vec<&str> = query
+            .filter(|pair| !filtered.contains(&pair.split('=').next().unwrap_or_default()))
+            .collect();
         let mut url = url.clone();
         url.set_query(None);
         format!("{url}?{}#{}", query.join("&"), self.identifier)
@@ -284,32 +360,57 @@ mod tests {
     }
 
     fn parse(line: &str) -> Result<GetArgs, clap::Error> {
-        Program::try_parse_from(["get"].into_iter().chain(line.split_whitespace())).map(|program| program.args)
+        Program::try_parse_from(["get"].into_iter().chain(line.split_whitespace()))
+            .map(|program| program.args)
     }
 
     #[test]
     fn a_url_is_read_as_people_paste_it() {
         for (text, url) in [
-            ("https://example.org/a b?c=d#e", "https://example.org/a%20b?c=d"),
+            (
+                "https://example.org/a b?c=d#e",
+                "https://example.org/a%20b?c=d",
+            ),
             (" HTTP://EXAMPLE.org:80/ü ", "http://example.org/%C3%BC"),
             ("http://user:p%40ss@h/", "http://h/"),
         ] {
             assert_eq!(text.parse::<Source>().unwrap().url.as_str(), url);
         }
-        for text in ["", "example.org/file", "ftp://h/a", "file:///etc/passwd", "http://", "data:text/plain,x"] {
+        for text in [
+            "",
+            "example.org/file",
+            "ftp://h/a",
+            "file:///etc/passwd",
+            "http://",
+            "data:text/plain,x",
+        ] {
             assert!(text.parse::<Source>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn credentials_are_sent_and_not_printed() {
-        let args = parse("http://user:s3cret@h/f?sig=s3cret -H X-Key:s3cret -H X-Key:two -H User-Agent:me").unwrap();
+        let args = parse(
+            "http://user:s3cret@h/f?sig=s3cret -H X-Key:s3cret -H X-Key:two -H User-Agent:me",
+        )
+        .unwrap();
         assert!(!format!("{args:?}").contains("s3cret"), "{args:?}");
         let headers = args.options.headers_for(&args.source, "").unwrap();
         assert_eq!(headers[AUTHORIZATION], "Basic dXNlcjpzM2NyZXQ=");
-        assert_eq!(headers.get_all("x-key").iter().collect::<Vec<_>>(), ["s3cret", "two"]);
+        assert_eq!(
+            headers.get_all("x-key").iter().collect::<Vec<_>>(),
+            ["s3cret", "two"]
+        );
         assert_eq!(headers[USER_AGENT], "me");
-        for wrong in ["-H Range:bytes=0-1", "-H x", "-H :x", "--agent 65001", "--agent h:0", "-s 20Mb", "-e 5"] {
+        for wrong in [
+            "-H Range:bytes=0-1",
+            "-H x",
+            "-H :x",
+            "--agent 65001",
+            "--agent h:0",
+            "-s 20Mb",
+            "-e 5",
+        ] {
             assert!(parse(&format!("http://h/f {wrong}")).is_err(), "{wrong}");
         }
     }
@@ -318,7 +419,12 @@ mod tests {
     fn switches_are_written_as_in_v1_too() {
         let given = |line: &str| parse(&format!("{line} http://h/f")).unwrap().options.notbs;
         assert_eq!(
-            (given(""), given("--notbs"), given("--notbs=true"), given("--notbs=false")),
+            (
+                given(""),
+                given("--notbs"),
+                given("--notbs=true"),
+                given("--notbs=false")
+            ),
             (false, true, true, false)
         );
     }
@@ -332,7 +438,10 @@ mod tests {
         let a = identity("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig");
         assert_eq!(identity("http://h/f?Expires=4&v=1&Sig=y -f Sig&Expires"), a);
         assert_ne!(identity("http://h/f?v=2&Expires=3&Sig=x -f Expires&Sig"), a);
-        assert_ne!(identity("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig -i other"), a);
+        assert_ne!(
+            identity("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig -i other"),
+            a
+        );
         assert_ne!(identity("http://h/f?v=1&Expires=3&Sig=x"), a);
     }
 

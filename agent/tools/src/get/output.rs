@@ -53,7 +53,10 @@ pub(crate) enum OutputError {
 
 impl OutputError {
     fn write(path: &Path, source: io::Error) -> Self {
-        Self::Write { path: path.display().to_string(), source }
+        Self::Write {
+            path: path.display().to_string(),
+            source,
+        }
     }
 }
 
@@ -90,7 +93,9 @@ impl Target {
 
 /// The folder of a file.
 fn folder(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|folder| !folder.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 /// What is to be done with the file, in this order.
@@ -112,12 +117,20 @@ pub(super) struct Sink {
 
 impl Sink {
     /// Opens the part of `target` that a call for the same `url` may have left.
-    pub(super) fn open(target: &Target, url: &str, expected: &[Expected]) -> Result<Self, OutputError> {
+    pub(super) fn open(
+        target: &Target,
+        url: &str,
+        expected: &[Expected],
+    ) -> Result<Self, OutputError> {
         let (part, held) = Part::open(target, url)?;
         let (orders, next) = mpsc::channel(WAITING_MAX);
         let check = Check::new(expected.iter().copied());
         let writer = tokio::task::spawn_blocking(move || write(part, check, next));
-        Ok(Self { orders, writer, held })
+        Ok(Self {
+            orders,
+            writer,
+            held,
+        })
     }
 
     /// How many bytes have been taken.
@@ -128,9 +141,16 @@ impl Sink {
     /// Where the next answer may begin, and of which version it has to be then. Of a file that is whole the last byte is asked for
     /// again, since only the source knows whether it is still the same.
     pub(super) fn held(&self) -> Option<(u64, &FileVersion)> {
-        let last = self.held.length.map_or(u64::MAX, |length| length.saturating_sub(1));
+        let last = self
+            .held
+            .length
+            .map_or(u64::MAX, |length| length.saturating_sub(1));
         let position = self.held.bytes.min(last);
-        self.held.version.as_ref().filter(|_| position > 0).map(|version| (position, version))
+        self.held
+            .version
+            .as_ref()
+            .filter(|_| position > 0)
+            .map(|version| (position, version))
     }
 
     /// How long the file is, if its source said so.
@@ -144,8 +164,16 @@ impl Sink {
     }
 
     /// Begins with the first byte.
-    pub(super) async fn begin(&mut self, version: Option<FileVersion>, length: Option<u64>) -> Result<(), OutputError> {
-        self.held = Held { bytes: 0, length, version: version.clone() };
+    pub(super) async fn begin(
+        &mut self,
+        version: Option<FileVersion>,
+        length: Option<u64>,
+    ) -> Result<(), OutputError> {
+        self.held = Held {
+            bytes: 0,
+            length,
+            version: version.clone(),
+        };
         self.order(Order::Begin(version, length)).await
     }
 
@@ -178,12 +206,23 @@ impl Sink {
     }
 }
 
-fn ended(writer: Result<Result<(), OutputError>, tokio::task::JoinError>) -> Result<(), OutputError> {
-    writer.unwrap_or_else(|error| Err(OutputError::write(Path::new("the file"), io::Error::other(error))))
+fn ended(
+    writer: Result<Result<(), OutputError>, tokio::task::JoinError>,
+) -> Result<(), OutputError> {
+    writer.unwrap_or_else(|error| {
+        Err(OutputError::write(
+            Path::new("the file"),
+            io::Error::other(error),
+        ))
+    })
 }
 
 /// Does what it is told until nobody is there to tell it.
-fn write(mut part: Part, mut check: Check, mut orders: mpsc::Receiver<Order>) -> Result<(), OutputError> {
+fn write(
+    mut part: Part,
+    mut check: Check,
+    mut orders: mpsc::Receiver<Order>,
+) -> Result<(), OutputError> {
     while let Some(order) = orders.blocking_recv() {
         match order {
             Order::Begin(version, length) => {

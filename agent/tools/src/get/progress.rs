@@ -18,7 +18,8 @@ const FIRST_LINE: Duration = Duration::from_secs(10);
 const LINE_EVERY_MAX: Duration = Duration::from_secs(300);
 
 /// The bar takes what the rest leaves of a line.
-const KNOWN: &str = "[{wide_bar}] {percent:>3} % of {total_bytes}  {binary_bytes_per_sec}  {eta} left  {msg}";
+const KNOWN: &str =
+    "[{wide_bar}] {percent:>3} % of {total_bytes}  {binary_bytes_per_sec}  {eta} left  {msg}";
 
 /// The same for a file whose length its source does not say.
 const UNKNOWN: &str = "{spinner} {bytes}  {binary_bytes_per_sec}  {msg}";
@@ -45,7 +46,10 @@ pub(super) struct Received {
 impl Received {
     /// The peers' share in percent; none if the agent had the file before.
     pub(super) fn share(self) -> Option<u64> {
-        let all = self.from_peers.checked_add(self.from_source).filter(|all| *all > 0)?;
+        let all = self
+            .from_peers
+            .checked_add(self.from_source)
+            .filter(|all| *all > 0)?;
         u64::try_from(u128::from(self.from_peers) * 100 / u128::from(all)).ok()
     }
 }
@@ -70,7 +74,11 @@ impl Meter {
 
     /// Bytes that another call can go on with.
     pub(super) fn kept(&self) -> u64 {
-        if self.kept.load(Relaxed) { self.done.load(Relaxed) } else { 0 }
+        if self.kept.load(Relaxed) {
+            self.done.load(Relaxed)
+        } else {
+            0
+        }
     }
 
     pub(super) fn received(&self) -> Option<Received> {
@@ -101,11 +109,17 @@ enum Shown {
 impl<'a> Progress<'a> {
     pub(super) fn new(style: Style, meter: &'a Meter) -> Self {
         let shown = match style {
-            Style::Bars => Shown::Bar { bar: ProgressBar::new(0), jumps: 0 },
+            Style::Bars => Shown::Bar {
+                bar: ProgressBar::new(0),
+                jumps: 0,
+            },
             Style::Lines => Shown::Lines(Lines::new(Instant::now())),
             Style::Silent => Shown::Silent,
         };
-        Self { meter, shown: Mutex::new(shown) }
+        Self {
+            meter,
+            shown: Mutex::new(shown),
+        }
     }
 
     /// Does `work` and shows the meter meanwhile.
@@ -135,7 +149,10 @@ impl<'a> Progress<'a> {
     }
 
     fn draw(&self) {
-        let (done, total) = (self.meter.done.load(Relaxed), self.meter.total.load(Relaxed));
+        let (done, total) = (
+            self.meter.done.load(Relaxed),
+            self.meter.total.load(Relaxed),
+        );
         match &mut *self.shown() {
             Shown::Bar { bar, jumps } => {
                 let now = self.meter.jumps.load(Relaxed);
@@ -146,8 +163,13 @@ impl<'a> Progress<'a> {
                 if now != *jumps {
                     *jumps = now;
                     // The templates are constants; if one were wrong the default would do.
-                    let style = ProgressStyle::with_template(if total > 0 { KNOWN } else { UNKNOWN });
-                    bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> "));
+                    let style =
+                        ProgressStyle::with_template(if total > 0 { KNOWN } else { UNKNOWN });
+                    bar.set_style(
+                        style
+                            .unwrap_or_else(|_| ProgressStyle::default_bar())
+                            .progress_chars("=> "),
+                    );
                     bar.set_length(total);
                     bar.set_position(done);
                     bar.reset_eta();
@@ -176,7 +198,10 @@ struct Lines {
 
 impl Lines {
     fn new(now: Instant) -> Self {
-        Self { last: (now, 0), wait: FIRST_LINE }
+        Self {
+            last: (now, 0),
+            wait: FIRST_LINE,
+        }
     }
 
     /// The line that is due now.
@@ -194,7 +219,11 @@ impl Lines {
             _ => format!("{} % of {}", done.saturating_mul(100) / total, Size(total)),
         };
         line += &format!(", {}/s", Size(rate));
-        if let Some(left) = total.saturating_sub(done).checked_div(rate).filter(|_| total > 0) {
+        if let Some(left) = total
+            .saturating_sub(done)
+            .checked_div(rate)
+            .filter(|_| total > 0)
+        {
             line += &format!(", {left} s left");
         }
         if let Some(share) = share {
@@ -212,21 +241,40 @@ mod tests {
     fn a_log_has_a_line_now_and_then() {
         let start = Instant::now();
         let mut lines = Lines::new(start);
-        let mut at =
-            |seconds: u64, done, total, share| lines.due(start + Duration::from_secs(seconds), done, total, share);
+        let mut at = |seconds: u64, done, total, share| {
+            lines.due(start + Duration::from_secs(seconds), done, total, share)
+        };
         assert_eq!(at(9, 1 << 20, 100 << 20, None), None);
-        assert_eq!(at(10, 10 << 20, 100 << 20, None).as_deref(), Some("10 % of 100.0 MiB, 1.0 MiB/s, 90 s left"));
+        assert_eq!(
+            at(10, 10 << 20, 100 << 20, None).as_deref(),
+            Some("10 % of 100.0 MiB, 1.0 MiB/s, 90 s left")
+        );
         assert_eq!(at(29, 20 << 20, 100 << 20, None), None);
         let line = at(30, 50 << 20, 100 << 20, Some(87));
-        assert_eq!(line.as_deref(), Some("50 % of 100.0 MiB, 2.0 MiB/s, 25 s left, 87 % from peers"));
+        assert_eq!(
+            line.as_deref(),
+            Some("50 % of 100.0 MiB, 2.0 MiB/s, 25 s left, 87 % from peers")
+        );
         // A source that does not say how long its file is, and one that has stopped.
-        assert_eq!(at(70, 50 << 20, 0, None).as_deref(), Some("50.0 MiB, 0.0 KiB/s"));
+        assert_eq!(
+            at(70, 50 << 20, 0, None).as_deref(),
+            Some("50.0 MiB, 0.0 KiB/s")
+        );
     }
 
     #[test]
     fn peers_have_a_share_of_what_came_from_elsewhere() {
-        let share = |from_peers, from_source| Received { from_peers, from_source }.share();
-        assert_eq!((share(3, 1), share(0, 5), share(0, 0)), (Some(75), Some(0), None));
+        let share = |from_peers, from_source| {
+            Received {
+                from_peers,
+                from_source,
+            }
+            .share()
+        };
+        assert_eq!(
+            (share(3, 1), share(0, 5), share(0, 0)),
+            (Some(75), Some(0), None)
+        );
         assert_eq!(share(u64::MAX, 1), None);
     }
 }

@@ -31,9 +31,14 @@ impl Shares {
     pub(super) fn of(agent: &str, answer: &HeaderMap) -> Option<Self> {
         let url: Uri = answer.get(FILE_PROGRESS)?.to_str().ok()?.parse().ok()?;
         let address: SocketAddr = url.authority()?.as_str().parse().ok()?;
-        let same = agent.parse::<SocketAddr>().is_ok_and(|agent| agent.ip() == address.ip());
+        let same = agent
+            .parse::<SocketAddr>()
+            .is_ok_and(|agent| agent.ip() == address.ip());
         let known = url.path().starts_with(PATH) && (address.ip().is_loopback() || same);
-        known.then(|| Self { client: Client::direct(address, None), path: url.path().to_owned() })
+        known.then(|| Self {
+            client: Client::direct(address, None),
+            path: url.path().to_owned(),
+        })
     }
 
     /// Asks now and then, for ever.
@@ -46,10 +51,20 @@ impl Shares {
 
     /// Asks once.
     pub(super) async fn look(this: Option<&Self>, meter: &Meter) {
-        let Some(Self { client, path }) = this else { return };
-        let answer = timeout(ANSWER_MAX, client.request(Method::GET, path, HeaderMap::new())).await;
-        let answer = answer.ok().and_then(Result::ok).filter(|answer| answer.status() == StatusCode::OK);
-        let received: Option<Received> = answer.and_then(|answer| serde_json::from_slice(answer.body()).ok());
+        let Some(Self { client, path }) = this else {
+            return;
+        };
+        let answer = timeout(
+            ANSWER_MAX,
+            client.request(Method::GET, path, HeaderMap::new()),
+        )
+        .await;
+        let answer = answer
+            .ok()
+            .and_then(Result::ok)
+            .filter(|answer| answer.status() == StatusCode::OK);
+        let received: Option<Received> =
+            answer.and_then(|answer| serde_json::from_slice(answer.body()).ok());
         if received.is_some() {
             meter.receive(received);
         }
@@ -64,14 +79,29 @@ mod tests {
     #[test]
     fn only_an_agent_on_this_machine_or_at_its_address_is_asked() {
         let known = |agent: &str, url: &str| {
-            let answer = [(FILE_PROGRESS, url.parse().unwrap())].into_iter().collect();
+            let answer = [(FILE_PROGRESS, url.parse().unwrap())]
+                .into_iter()
+                .collect();
             Shares::of(agent, &answer).is_some()
         };
-        assert!(known("127.0.0.1:65001", "http://127.0.0.1:15003/api/v1/tasks/sha256:ab"));
-        assert!(known("localhost:65001", "http://[::1]:15003/api/v1/tasks/x"));
-        assert!(known("10.0.0.1:65001", "http://10.0.0.1:15003/api/v1/tasks/x"));
-        for url in ["http://10.0.0.2:15003/api/v1/tasks/x", "http://127.0.0.1:1/other", "http://h/api/v1/tasks/x", "?"]
-        {
+        assert!(known(
+            "127.0.0.1:65001",
+            "http://127.0.0.1:15003/api/v1/tasks/sha256:ab"
+        ));
+        assert!(known(
+            "localhost:65001",
+            "http://[::1]:15003/api/v1/tasks/x"
+        ));
+        assert!(known(
+            "10.0.0.1:65001",
+            "http://10.0.0.1:15003/api/v1/tasks/x"
+        ));
+        for url in [
+            "http://10.0.0.2:15003/api/v1/tasks/x",
+            "http://127.0.0.1:1/other",
+            "http://h/api/v1/tasks/x",
+            "?",
+        ] {
             assert!(!known("10.0.0.1:65001", url), "{url}");
         }
         assert!(Shares::of("127.0.0.1:65001", &HeaderMap::new()).is_none());

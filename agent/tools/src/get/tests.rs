@@ -28,8 +28,14 @@ struct Program {
 
 fn options(line: &str) -> Options {
     // Nothing here asks an agent of this machine.
-    let line = if line.contains("--agent") { line.to_owned() } else { format!("--agent none {line}") };
-    Program::try_parse_from(["get"].into_iter().chain(line.split_whitespace())).unwrap().options
+    let line = if line.contains("--agent") {
+        line.to_owned()
+    } else {
+        format!("--agent none {line}")
+    };
+    Program::try_parse_from(["get"].into_iter().chain(line.split_whitespace()))
+        .unwrap()
+        .options
 }
 
 /// Gets `url` as `path`.
@@ -38,13 +44,23 @@ async fn fetch(url: &str, path: &Path, line: &str) -> Ran {
     let source: Source = url.parse().unwrap();
     let tell = |event: &Event<'_>| events.lock().unwrap().push(format!("{event:?}"));
     let mut call = Call::new(&source, &options, "").unwrap();
-    let got = call.fetch(&source.url, &Target::new(path).unwrap(), &meter, &tell).await;
-    Ran { got, events: events.into_inner().unwrap(), meter }
+    let got = call
+        .fetch(&source.url, &Target::new(path).unwrap(), &meter, &tell)
+        .await;
+    Ran {
+        got,
+        events: events.into_inner().unwrap(),
+        meter,
+    }
 }
 
 /// Where a request with a range wants to begin.
 fn from(seen: &Seen) -> Option<usize> {
-    seen.header("range")?.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok()
+    seen.header("range")?
+        .strip_prefix("bytes=")?
+        .strip_suffix('-')?
+        .parse()
+        .ok()
 }
 
 /// What a source with this version of a file says.
@@ -52,7 +68,11 @@ fn answer(file: &[u8], tag: &str, seen: &Seen) -> Vec<u8> {
     match from(seen).filter(|from| *from < file.len() && seen.header("if-range") == Some(tag)) {
         Some(from) => {
             let range = format!("bytes {from}-{}/{}", file.len() - 1, file.len());
-            reply(206, &[("etag", tag), ("content-range", &range)], &file[from..])
+            reply(
+                206,
+                &[("etag", tag), ("content-range", &range)],
+                &file[from..],
+            )
         }
         None => reply(200, &[("etag", tag)], file),
     }
@@ -75,7 +95,9 @@ async fn until(path: &Path, holds: impl Fn(&std::fs::File) -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), waited).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(20), waited)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -87,11 +109,21 @@ async fn files_of_any_size_come_with_the_callers_headers() {
         let body = file.clone();
         let origin = Origin::start(move |seen| {
             let let_in = seen.header("x-key") == Some("k");
-            Reply::Say(if let_in { answer(&body, "\"1\"", seen) } else { reply(403, &[], b"") })
+            Reply::Say(if let_in {
+                answer(&body, "\"1\"", seen)
+            } else {
+                reply(403, &[], b"")
+            })
         })
         .await;
         let refused = fetch(&origin.url("/f"), &path, "").await;
-        assert!(matches!(refused.got, Err(Failure::Source { straight: Straight::NoAgent, .. })));
+        assert!(matches!(
+            refused.got,
+            Err(Failure::Source {
+                straight: Straight::NoAgent,
+                ..
+            })
+        ));
         let ran = fetch(&origin.url("/f"), &path, "-H X-Key:k").await;
         assert_eq!(ran.got.unwrap().bytes, bytes as u64);
         assert!(std::fs::read(&path).unwrap() == *file, "{bytes}");
@@ -106,19 +138,31 @@ async fn a_source_that_breaks_off_is_asked_for_the_rest() {
     let body = file.clone();
     let origin = Origin::start(move |seen| {
         let whole = answer(&body, "\"1\"", seen);
-        if from(seen).is_none() { Reply::Close(whole[..whole.len() / 2].to_vec()) } else { Reply::Say(whole) }
+        if from(seen).is_none() {
+            Reply::Close(whole[..whole.len() / 2].to_vec())
+        } else {
+            Reply::Say(whole)
+        }
     })
     .await;
     let ran = fetch(&origin.url("/f"), &path, "").await;
     assert_eq!(ran.got.unwrap().bytes, 1 << 20);
     assert!(std::fs::read(&path).unwrap() == *file);
     let asked: Vec<_> = origin.seen().iter().map(from).collect();
-    assert!(matches!(asked[..], [None, Some(at)] if at > 500_000), "{asked:?}");
+    assert!(
+        matches!(asked[..], [None, Some(at)] if at > 500_000),
+        "{asked:?}"
+    );
 }
 
 /// A call that is dropped in the middle, as by Ctrl-C, and another one with a source that has `tag` by then. Gives the ranges
 /// that were asked for.
-async fn interrupted(first: Vec<u8>, second: Arc<[u8]>, tag: &'static str, path: &Path) -> Vec<Option<usize>> {
+async fn interrupted(
+    first: Vec<u8>,
+    second: Arc<[u8]>,
+    tag: &'static str,
+    path: &Path,
+) -> Vec<Option<usize>> {
     let body = second.clone();
     let origin = Origin::start(move |seen| match seen.path.as_str() {
         "/f?try=1" => Reply::Hang(first.clone()),
@@ -152,14 +196,26 @@ async fn the_next_call_goes_on_and_never_mixes_versions() {
         whole[..whole.len() - 500_000].to_vec()
     };
     let tagged = half(&[("etag", "\"1\"")]);
-    assert_eq!(interrupted(tagged.clone(), old.clone(), "\"1\"", &path).await, [None, Some(500_000)]);
+    assert_eq!(
+        interrupted(tagged.clone(), old.clone(), "\"1\"", &path).await,
+        [None, Some(500_000)]
+    );
     std::fs::remove_file(&path).unwrap();
-    assert_eq!(interrupted(tagged, new.clone(), "\"2\"", &path).await, [None, Some(500_000)]);
+    assert_eq!(
+        interrupted(tagged, new.clone(), "\"2\"", &path).await,
+        [None, Some(500_000)]
+    );
     std::fs::remove_file(&path).unwrap();
     // Nothing tells versions apart, or not to the byte.
-    assert_eq!(interrupted(half(&[]), old.clone(), "\"1\"", &path).await, [None, None]);
+    assert_eq!(
+        interrupted(half(&[]), old.clone(), "\"1\"", &path).await,
+        [None, None]
+    );
     std::fs::remove_file(&path).unwrap();
-    assert_eq!(interrupted(half(&[("etag", "W/\"1\"")]), old.clone(), "\"1\"", &path).await, [None, None]);
+    assert_eq!(
+        interrupted(half(&[("etag", "W/\"1\"")]), old.clone(), "\"1\"", &path).await,
+        [None, None]
+    );
 }
 
 #[tokio::test]
@@ -167,10 +223,20 @@ async fn a_wrong_digest_is_a_failure_and_leaves_no_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let origin = source(file(1000)).await;
-    for wrong in [format!("-m {}", "0".repeat(32)), format!("--digest sha256:{}", "0".repeat(64))] {
+    for wrong in [
+        format!("-m {}", "0".repeat(32)),
+        format!("--digest sha256:{}", "0".repeat(64)),
+    ] {
         let ran = fetch(&origin.url("/f"), &path, &wrong).await;
-        assert!(matches!(ran.got, Err(Failure::Output(OutputError::Wrong(_)))), "{wrong}");
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "{wrong}");
+        assert!(
+            matches!(ran.got, Err(Failure::Output(OutputError::Wrong(_)))),
+            "{wrong}"
+        );
+        assert_eq!(
+            std::fs::read_dir(folder.path()).unwrap().count(),
+            0,
+            "{wrong}"
+        );
     }
 }
 
@@ -181,14 +247,32 @@ async fn credentials_stay_with_the_host_that_they_are_for() {
     let there = storage.url("/stored?sig=1");
     let origin = Origin::start(move |_| Reply::Say(reply(302, &[("location", &there)], b""))).await;
     let netrc = folder.path().join("netrc");
-    std::fs::write(&netrc, "machine 127.0.0.1 login user password secret\ndefault login wrong").unwrap();
-    let (plain, file) = (origin.url("/f"), format!("--netrc-file {}", netrc.display()));
-    for (url, line) in [(plain.replace("http://", "http://user:secret@"), ""), (plain, &file)] {
-        let ran = fetch(&url, &folder.path().join("f"), &format!("-H X-Key:k {line}")).await;
+    std::fs::write(
+        &netrc,
+        "machine 127.0.0.1 login user password secret\ndefault login wrong",
+    )
+    .unwrap();
+    let (plain, file) = (
+        origin.url("/f"),
+        format!("--netrc-file {}", netrc.display()),
+    );
+    for (url, line) in [
+        (plain.replace("http://", "http://user:secret@"), ""),
+        (plain, &file),
+    ] {
+        let ran = fetch(
+            &url,
+            &folder.path().join("f"),
+            &format!("-H X-Key:k {line}"),
+        )
+        .await;
         assert_eq!(ran.got.unwrap().bytes, 1000);
         let (first, then) = (origin.seen(), storage.seen());
         let (first, then) = (first.last().unwrap(), then.last().unwrap());
-        assert_eq!((first.header("authorization"), first.header("x-key")), (Some("Basic dXNlcjpzZWNyZXQ="), Some("k")));
+        assert_eq!(
+            (first.header("authorization"), first.header("x-key")),
+            (Some("Basic dXNlcjpzZWNyZXQ="), Some("k"))
+        );
         assert!(then.header("authorization").is_none() && then.header("x-key").is_none());
     }
 }
@@ -201,13 +285,24 @@ async fn a_private_ca_or_none_at_all_is_the_callers_choice() {
     let ca = folder.path().join("ca.crt");
     std::fs::write(&ca, authority.certificate_pem()).unwrap();
     let tls = authority.server("localhost").unwrap().into();
-    let origin = Origin::start_at("127.0.0.1:0", Some(tls), |seen| Reply::Say(answer(b"abc", "\"1\"", seen))).await;
+    let origin = Origin::start_at("127.0.0.1:0", Some(tls), |seen| {
+        Reply::Say(answer(b"abc", "\"1\"", seen))
+    })
+    .await;
     let agent = source(file(3)).await;
     let refused = fetch(&origin.url("/f"), &path, "").await.got.unwrap_err();
     assert!(refused.to_string().contains("--cacerts"), "{refused}");
-    for line in [format!("--cacerts {}", ca.display()), "--insecure".to_owned()] {
+    for line in [
+        format!("--cacerts {}", ca.display()),
+        "--insecure".to_owned(),
+    ] {
         // An agent cannot make these connections, and is not asked.
-        let ran = fetch(&origin.url("/f"), &path, &format!("{line} --agent {}", agent.address)).await;
+        let ran = fetch(
+            &origin.url("/f"),
+            &path,
+            &format!("{line} --agent {}", agent.address),
+        )
+        .await;
         assert_eq!(ran.got.unwrap().straight, Some(Straight::Asked), "{line}");
         std::fs::remove_file(&path).unwrap();
     }
@@ -219,29 +314,61 @@ async fn an_index_is_fetched_with_all_below_it_and_once() {
     let folder = tempfile::tempdir().unwrap();
     let origin = Origin::start(|seen| {
         let html = [("content-type", "text/html; charset=utf-8")];
-        let file = [("last-modified", "Mon, 21 Dec 2020 12:00:00 GMT"), ("date", "Mon, 21 Dec 2026 12:00:00 GMT")];
+        let file = [
+            ("last-modified", "Mon, 21 Dec 2020 12:00:00 GMT"),
+            ("date", "Mon, 21 Dec 2026 12:00:00 GMT"),
+        ];
         let said = match seen.path.as_str() {
-            "/pool/" => reply(200, &html, br#"<a href="../">..</a><a href="a%20b">a b</a><a href="sub/">sub/</a>"#),
-            "/pool/sub/" => reply(200, &html, br#"<a href="c">c</a><a href="/pool/a%20b">again</a><a href="/x">x</a>"#),
+            "/pool/" => reply(
+                200,
+                &html,
+                br#"<a href="../">..</a><a href="a%20b">a b</a><a href="sub/">sub/</a>"#,
+            ),
+            "/pool/sub/" => reply(
+                200,
+                &html,
+                br#"<a href="c">c</a><a href="/pool/a%20b">again</a><a href="/x">x</a>"#,
+            ),
             "/pool/a%20b" | "/pool/sub/c" => reply(200, &file, b"abc"),
             _ => reply(404, &[], b""),
         };
         // A HEAD has the length and no body.
-        Reply::Say(if seen.method == "HEAD" { said[..said.len() - 3].to_vec() } else { said })
+        Reply::Say(if seen.method == "HEAD" {
+            said[..said.len() - 3].to_vec()
+        } else {
+            said
+        })
     })
     .await;
     let line = format!("-o {}", folder.path().join("out").display());
-    let gets = || origin.seen().iter().filter(|seen| seen.method == "GET" && !seen.path.ends_with('/')).count();
+    let gets = || {
+        origin
+            .seen()
+            .iter()
+            .filter(|seen| seen.method == "GET" && !seen.path.ends_with('/'))
+            .count()
+    };
     for round in 1..=2 {
         let (source, options): (Source, _) = (origin.url("/pool").parse().unwrap(), options(&line));
         let call = Call::new(&source, &options, "").unwrap();
         let code = index::run(call, &source.url, Style::Silent).await;
         assert_eq!(format!("{code:?}"), format!("{:?}", ExitCode::SUCCESS));
-        assert_eq!(std::fs::read(folder.path().join("out/a b")).unwrap(), b"abc");
-        assert_eq!(std::fs::read(folder.path().join("out/sub/c")).unwrap(), b"abc");
+        assert_eq!(
+            std::fs::read(folder.path().join("out/a b")).unwrap(),
+            b"abc"
+        );
+        assert_eq!(
+            std::fs::read(folder.path().join("out/sub/c")).unwrap(),
+            b"abc"
+        );
         assert_eq!(gets(), 2, "round {round}");
     }
-    assert!(origin.seen().iter().all(|seen| seen.path.starts_with("/pool/")));
+    assert!(
+        origin
+            .seen()
+            .iter()
+            .all(|seen| seen.path.starts_with("/pool/"))
+    );
 }
 
 #[tokio::test]
@@ -250,7 +377,11 @@ async fn a_folder_is_left_at_the_first_password_that_is_wrong() {
     let origin = Origin::start(|seen| {
         let html = [("content-type", "text/html")];
         let links = br#"<a href="a">a</a><a href="b">b</a><a href="c">c</a>"#;
-        Reply::Say(if seen.path == "/pool/" { reply(200, &html, links) } else { reply(401, &[], b"") })
+        Reply::Say(if seen.path == "/pool/" {
+            reply(200, &html, links)
+        } else {
+            reply(401, &[], b"")
+        })
     })
     .await;
     // Who gives no password cannot give a wrong one: other files may be for everybody.
@@ -258,7 +389,12 @@ async fn a_folder_is_left_at_the_first_password_that_is_wrong() {
         let line = format!("-o {} {line}", folder.path().join("out").display());
         let (source, options): (Source, _) = (origin.url("/pool").parse().unwrap(), options(&line));
         let before = origin.seen().len();
-        let code = index::run(Call::new(&source, &options, "").unwrap(), &source.url, Style::Silent).await;
+        let code = index::run(
+            Call::new(&source, &options, "").unwrap(),
+            &source.url,
+            Style::Silent,
+        )
+        .await;
         assert_eq!(format!("{code:?}"), format!("{:?}", ExitCode::FAILURE));
         assert_eq!(origin.seen().len() - before - 1, refused, "{line}");
     }

@@ -76,7 +76,10 @@ pub(super) enum Failure {
     Output(#[from] OutputError),
     /// The source did not give it.
     #[error("{trouble}")]
-    Source { straight: Straight, trouble: Trouble },
+    Source {
+        straight: Straight,
+        trouble: Trouble,
+    },
     /// The agent did not, and the source was not to be asked.
     #[error("{why}, and --notbs forbids to ask the source")]
     Forbidden { straight: Straight, why: String },
@@ -109,7 +112,12 @@ impl Transfer<'_> {
             Err(straight) => (straight, "the agent is not to be asked".to_owned()),
             Ok(address) => match self.through_agent(address, &mut sink).await {
                 Ok(()) => match sink.publish().await {
-                    Ok(bytes) => return Ok(Got { bytes, straight: None }),
+                    Ok(bytes) => {
+                        return Ok(Got {
+                            bytes,
+                            straight: None,
+                        });
+                    }
                     Err(OutputError::Wrong(wrong)) if !self.options.notbs => {
                         // The source may have another file by now than the agent, or the caller is wrong.
                         let trouble = Trouble::Output(wrong.into());
@@ -120,9 +128,12 @@ impl Transfer<'_> {
                     Err(error) => return Err(error.into()),
                 },
                 Err((_, Trouble::Output(error))) => return Err(error.into()),
-                Err((straight, trouble @ Trouble::Status { by_source: true, .. }))
-                    if !self.options.notbs && !is_signed(&self.headers) =>
-                {
+                Err((
+                    straight,
+                    trouble @ Trouble::Status {
+                        by_source: true, ..
+                    },
+                )) if !self.options.notbs && !is_signed(&self.headers) => {
                     return Err(Failure::Source { straight, trouble });
                 }
                 Err((straight, trouble)) => {
@@ -136,13 +147,20 @@ impl Transfer<'_> {
         }
         (self.tell)(&Event::Source);
         match self.past_agent(&mut sink).await {
-            Ok(()) => Ok(Got { bytes: sink.publish().await?, straight: Some(straight) }),
+            Ok(()) => Ok(Got {
+                bytes: sink.publish().await?,
+                straight: Some(straight),
+            }),
             Err(Trouble::Output(error)) => Err(error.into()),
             Err(trouble) => Err(Failure::Source { straight, trouble }),
         }
     }
 
-    async fn through_agent(&mut self, address: &str, sink: &mut Sink) -> Result<(), (Straight, Trouble)> {
+    async fn through_agent(
+        &mut self,
+        address: &str,
+        sink: &mut Sink,
+    ) -> Result<(), (Straight, Trouble)> {
         let way = Way::Agent(address);
         let mut answer = self.begin(way, sink).await;
         if let Err(Trouble::Changed) = answer {
@@ -198,17 +216,29 @@ impl Transfer<'_> {
     }
 
     /// Asks for what is missing, and prepares the file for the answer.
-    async fn begin(&mut self, way: Way<'_>, sink: &mut Sink) -> Result<Response<Incoming>, Trouble> {
-        let held = sink.held().map(|(position, version)| (position, version.clone()));
+    async fn begin(
+        &mut self,
+        way: Way<'_>,
+        sink: &mut Sink,
+    ) -> Result<Response<Incoming>, Trouble> {
+        let held = sink
+            .held()
+            .map(|(position, version)| (position, version.clone()));
         let mut headers = self.headers.clone();
         if let Some((position, version)) = &held {
-            headers.extend(HeaderValue::try_from(format!("bytes={position}-")).ok().map(|range| (RANGE, range)));
+            headers.extend(
+                HeaderValue::try_from(format!("bytes={position}-"))
+                    .ok()
+                    .map(|range| (RANGE, range)),
+            );
             headers.insert(IF_RANGE, version.value().clone());
         }
         let answer = way.ask(self.url, headers, self.options).await?;
         let said = answer.headers();
         match (answer.status(), held) {
-            (StatusCode::PARTIAL_CONTENT, Some((position, version))) if continues(said, position, &version, sink) => {
+            (StatusCode::PARTIAL_CONTENT, Some((position, version)))
+                if continues(said, position, &version, sink) =>
+            {
                 sink.go_on(position).await?;
                 self.meter.place(position, sink.length().unwrap_or(0), true);
                 (self.tell)(&Event::GoneOn(position));
@@ -233,7 +263,12 @@ impl Transfer<'_> {
     }
 
     /// Writes the answer's body as it comes.
-    async fn read(&mut self, way: Way<'_>, mut answer: Response<Incoming>, sink: &mut Sink) -> Result<(), Trouble> {
+    async fn read(
+        &mut self,
+        way: Way<'_>,
+        mut answer: Response<Incoming>,
+        sink: &mut Sink,
+    ) -> Result<(), Trouble> {
         let who = || way.who(self.url);
         let (mut bytes, mut waited) = (0, Duration::ZERO);
         loop {
@@ -242,7 +277,12 @@ impl Transfer<'_> {
             let frame = match frame {
                 Err(_) => return Err(Trouble::paused(&who(), way.pause_max())),
                 Ok(None) => return Ok(()),
-                Ok(Some(Err(_))) => return Err(Trouble::Broken(format!("the answer of {} broke off", who()))),
+                Ok(Some(Err(_))) => {
+                    return Err(Trouble::Broken(format!(
+                        "the answer of {} broke off",
+                        who()
+                    )));
+                }
                 // Trailers are none of the file's bytes.
                 Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
             };
@@ -255,7 +295,10 @@ impl Transfer<'_> {
             if waited >= SLOW_AFTER {
                 let wanted = self.options.minrate.unwrap_or(0) as f64 * waited.as_secs_f64();
                 if matches!(way, Way::Agent(_)) && (bytes as f64) < wanted {
-                    return Err(Trouble::Broken(format!("{} was slower than --minrate", who())));
+                    return Err(Trouble::Broken(format!(
+                        "{} was slower than --minrate",
+                        who()
+                    )));
                 }
                 (bytes, waited) = (0, Duration::ZERO);
             }
@@ -265,11 +308,15 @@ impl Transfer<'_> {
 
 /// Whether a partial answer is the rest of what is held.
 fn continues(said: &HeaderMap, position: u64, version: &FileVersion, sink: &Sink) -> bool {
-    let Some((range, total)) = content_range(said) else { return false };
+    let Some((range, total)) = content_range(said) else {
+        return false;
+    };
     // A date need not be repeated here (RFC 9110, 15.3.7).
     let same = match version {
         FileVersion::Tag(_) | FileVersion::Fixed(_) => version.is_of(said),
-        FileVersion::Modified(_) => version.is_of(said) || !said.contains_key(http::header::LAST_MODIFIED),
+        FileVersion::Modified(_) => {
+            version.is_of(said) || !said.contains_key(http::header::LAST_MODIFIED)
+        }
     };
     same && range == (position..total) && sink.length().is_none_or(|length| length == total)
 }
@@ -277,11 +324,17 @@ fn continues(said: &HeaderMap, position: u64, version: &FileVersion, sink: &Sink
 /// Whether the caller has signed which bytes he wants, as Azure's storage has it. An agent asks for others first, and what it is refused
 /// says nothing about his request then.
 fn is_signed(headers: &HeaderMap) -> bool {
-    let scheme = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().get(.."SharedKey".len()));
+    let scheme = headers
+        .get(AUTHORIZATION)
+        .and_then(|value| value.as_bytes().get(.."SharedKey".len()));
     scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"SharedKey"))
 }
 
 /// Whether a status may be another one in a moment.
 fn is_passing(status: StatusCode) -> bool {
-    status.is_server_error() || matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT)
+    status.is_server_error()
+        || matches!(
+            status,
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT
+        )
 }

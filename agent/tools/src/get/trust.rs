@@ -65,19 +65,40 @@ impl ServerCertVerifier for Anybody {
 /// The way to the source itself.
 pub(super) fn upstream(options: &Options, url: &Url) -> anyhow::Result<Upstream> {
     let tls = if options.insecure {
-        RegistryTls::verified_by(Arc::new(Anybody(default_provider().signature_verification_algorithms)))?
+        RegistryTls::verified_by(Arc::new(Anybody(
+            default_provider().signature_verification_algorithms,
+        )))?
     } else {
-        let own: Result<Vec<_>, _> = options.cacerts.iter().map(|file| config::authorities(file)).collect();
+        let own: Result<Vec<_>, _> = options
+            .cacerts
+            .iter()
+            .map(|file| config::authorities(file))
+            .collect();
         RegistryTls::trusting(own.map_err(anyhow::Error::msg)?.concat())?
     };
     // Straight to the source does not lead through the agent, even where the environment names it as the proxy for all.
     let agent = match &options.agent {
-        Agent::At(address) => address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()),
+        Agent::At(address) => address
+            .rsplit_once(':')
+            .and_then(|(_, port)| port.parse().ok()),
         Agent::None => None,
     };
     let listeners = vec![(Ipv6Addr::UNSPECIFIED, agent.unwrap_or(AGENT_PORT)).into()];
     let proxies = Proxies::from_environment(&listeners);
-    let local_hosts: BTreeSet<_> = url.host_str().and_then(|host| host.parse().ok()).into_iter().collect();
-    let settings = Settings { listeners, local_hosts, ..Settings::default() };
-    Ok(Upstream::with_tls(proxies, settings, tls, Arc::new(Metrics::default())))
+    let local_hosts: BTreeSet<_> = url
+        .host_str()
+        .and_then(|host| host.parse().ok())
+        .into_iter()
+        .collect();
+    let settings = Settings {
+        listeners,
+        local_hosts,
+        ..Settings::default()
+    };
+    Ok(Upstream::with_tls(
+        proxies,
+        settings,
+        tls,
+        Arc::new(Metrics::default()),
+    ))
 }

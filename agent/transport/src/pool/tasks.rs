@@ -27,7 +27,11 @@ pub(super) async fn dial(
     let (config, verdict) = tls.client(peer.id)?;
     // Fails for addresses that cannot be sent to, such as IPv6 from an IPv4 socket.
     let connecting = endpoint.connect_with(quic::client(config, &timing)?, peer.addr, SERVER_NAME);
-    let outcome = timeout(timing.connect, connecting.map_err(|_| NetError::Unreachable)?).await;
+    let outcome = timeout(
+        timing.connect,
+        connecting.map_err(|_| NetError::Unreachable)?,
+    )
+    .await;
     if let Some(refusal) = verdict.get() {
         return Err(NetError::Refused(*refusal));
     }
@@ -39,8 +43,13 @@ pub(super) async fn dial(
 }
 
 /// Completes the handshake of an incoming connection.
-pub(super) async fn shake(incoming: quinn::Incoming, within: Duration) -> Result<Connection, ConnectionError> {
-    timeout(within, incoming).await.unwrap_or(Err(ConnectionError::TimedOut))
+pub(super) async fn shake(
+    incoming: quinn::Incoming,
+    within: Duration,
+) -> Result<Connection, ConnectionError> {
+    timeout(within, incoming)
+        .await
+        .unwrap_or(Err(ConnectionError::TimedOut))
 }
 
 /// Passes on the streams that the peer opens, until the connection ends; says why it did. While the queue is full,
@@ -52,7 +61,11 @@ pub(super) async fn serve(link: Arc<Link>, streams: mpsc::Sender<Incoming>) -> C
             Err(error) => return error,
         };
         let remote = canonical(link.connection.remote_address());
-        let incoming = Incoming { peer: link.peer, remote, stream: Stream::quic(send, receive, link.hold()) };
+        let incoming = Incoming {
+            peer: link.peer,
+            remote,
+            stream: Stream::quic(send, receive, link.hold()),
+        };
         tokio::select! {
             error = link.connection.closed() => return error,
             sent = streams.send(incoming) => if sent.is_err() {
@@ -64,6 +77,8 @@ pub(super) async fn serve(link: Arc<Link>, streams: mpsc::Sender<Incoming>) -> C
 
 /// The certificates that the peer of a finished handshake has shown.
 pub(super) fn shown(connection: &Connection) -> Vec<CertificateDer<'static>> {
-    let identity = connection.peer_identity().and_then(|identity| identity.downcast().ok());
+    let identity = connection
+        .peer_identity()
+        .and_then(|identity| identity.downcast().ok());
     identity.map_or_else(Vec::new, |certificates: Box<Vec<_>>| *certificates)
 }

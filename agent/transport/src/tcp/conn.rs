@@ -57,8 +57,16 @@ pub(super) enum Kind {
 
 impl Kind {
     fn of(head: u32) -> Option<Self> {
-        let all = [Self::Data, Self::End, Self::Ack, Self::Alive, Self::Stop, Self::Full];
-        all.into_iter().find(|kind| *kind as u32 == head >> KIND_SHIFT)
+        let all = [
+            Self::Data,
+            Self::End,
+            Self::Ack,
+            Self::Alive,
+            Self::Stop,
+            Self::Full,
+        ];
+        all.into_iter()
+            .find(|kind| *kind as u32 == head >> KIND_SHIFT)
     }
 
     fn head(self, bytes: usize) -> Bytes {
@@ -156,7 +164,11 @@ impl Conn {
 
     /// Makes a data chunk of what `parts` have, as far as it fits; in one record, and one packet, with what goes before and behind.
     fn queue(&mut self, parts: &mut [Bytes], last: bool) {
-        let bytes = parts.iter().map(Bytes::len).sum::<usize>().min(CHUNK_BYTES_MAX);
+        let bytes = parts
+            .iter()
+            .map(Bytes::len)
+            .sum::<usize>()
+            .min(CHUNK_BYTES_MAX);
         self.out.push_back(Kind::Data.head(bytes));
         let mut room = bytes;
         for part in parts.iter_mut() {
@@ -215,7 +227,10 @@ impl Conn {
         self.sound()?;
         while !self.out.is_empty() {
             let mut slices = [IoSlice::new(&[]); PARTS_AT_ONCE];
-            slices.iter_mut().zip(&self.out).for_each(|(slice, part)| *slice = IoSlice::new(part));
+            slices
+                .iter_mut()
+                .zip(&self.out)
+                .for_each(|(slice, part)| *slice = IoSlice::new(part));
             let count = self.out.len().min(PARTS_AT_ONCE);
             let written = Pin::new(&mut self.tls).poll_write_vectored(cx, &slices[..count]);
             let written = ready!(written).map_err(|error| self.fail(&error))?;
@@ -267,7 +282,11 @@ impl Conn {
             ready!(self.poll_chunk(cx))?;
         }
         self.sound()?;
-        let read = tokio_util::io::poll_read_buf(Pin::new(&mut self.tls), cx, &mut into.limit(self.unread.min(max)));
+        let read = tokio_util::io::poll_read_buf(
+            Pin::new(&mut self.tls),
+            cx,
+            &mut into.limit(self.unread.min(max)),
+        );
         let read = self.waits(cx, read);
         let read = ready!(read).map_err(|error| self.fail(&error))?;
         self.heard(read)?;
@@ -316,7 +335,9 @@ impl Conn {
         let bytes = (head & ((1 << KIND_SHIFT) - 1)) as usize;
         let kind = Kind::of(head);
         match kind {
-            Some(Kind::Data) if bytes > 0 && bytes <= CHUNK_BYTES_MAX && !self.ended_by_peer => self.unread = bytes,
+            Some(Kind::Data) if bytes > 0 && bytes <= CHUNK_BYTES_MAX && !self.ended_by_peer => {
+                self.unread = bytes
+            }
             Some(Kind::End) if !self.ended_by_peer => {
                 self.ended_by_peer = true;
                 self.out.push_back(Kind::Ack.head(0));
@@ -347,7 +368,12 @@ impl Conn {
 
     /// Remembers who waits, if it has to wait.
     fn waits<T>(&mut self, cx: &Context<'_>, polled: Poll<T>) -> Poll<T> {
-        if polled.is_pending() && !self.reader.as_ref().is_some_and(|reader| reader.will_wake(cx.waker())) {
+        if polled.is_pending()
+            && !self
+                .reader
+                .as_ref()
+                .is_some_and(|reader| reader.will_wake(cx.waker()))
+        {
             self.reader = Some(cx.waker().clone());
         }
         polled
@@ -375,7 +401,11 @@ impl Conn {
         let reader = self.reader.take();
         let heard = self.poll_listen(&mut Context::from_waker(Waker::noop()));
         // Data that nobody reads hides what comes behind it.
-        let silence_max = if self.heard_at == self.began { first } else { idle };
+        let silence_max = if self.heard_at == self.began {
+            first
+        } else {
+            idle
+        };
         if heard.is_pending() && self.heard_at.elapsed() >= silence_max {
             self.cut(NetError::Silent);
         }
@@ -428,7 +458,8 @@ impl Conn {
 
     /// Whether an unused connection can be used: it is not closed and nothing has come that nobody asked for.
     pub(super) fn is_usable(&mut self) -> bool {
-        self.poll_request(&mut Context::from_waker(Waker::noop())).is_pending()
+        self.poll_request(&mut Context::from_waker(Waker::noop()))
+            .is_pending()
     }
 
     /// Closes the socket in both directions at once. Whoever waits for it learns of it.
@@ -453,9 +484,9 @@ pub(super) fn lost(error: &io::Error) -> NetError {
         Some(rustls::Error::AlertReceived(_)) => NetError::RefusedByPeer,
         Some(_) => NetError::Protocol,
         None => match error.kind() {
-            io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
-                NetError::Silent
-            }
+            io::ErrorKind::TimedOut
+            | io::ErrorKind::HostUnreachable
+            | io::ErrorKind::NetworkUnreachable => NetError::Silent,
             _ => NetError::ClosedByPeer,
         },
     }
@@ -473,9 +504,19 @@ mod tests {
 
     #[test]
     fn heads_are_read_as_they_are_written() {
-        for kind in [Kind::Data, Kind::End, Kind::Ack, Kind::Alive, Kind::Stop, Kind::Full] {
+        for kind in [
+            Kind::Data,
+            Kind::End,
+            Kind::Ack,
+            Kind::Alive,
+            Kind::Stop,
+            Kind::Full,
+        ] {
             let head = kind.head(CHUNK_BYTES_MAX).get_u32_le();
-            assert_eq!((Kind::of(head), head as usize & ((1 << KIND_SHIFT) - 1)), (Some(kind), CHUNK_BYTES_MAX));
+            assert_eq!(
+                (Kind::of(head), head as usize & ((1 << KIND_SHIFT) - 1)),
+                (Some(kind), CHUNK_BYTES_MAX)
+            );
         }
         assert_eq!(Kind::of(u32::MAX), None);
     }

@@ -28,14 +28,21 @@ impl Shared {
         lock(&self.conn).as_mut().map(act)
     }
 
-    fn poll<T>(&self, act: impl FnOnce(&mut Conn) -> Poll<Result<T, NetError>>) -> Poll<Result<T, NetError>> {
+    fn poll<T>(
+        &self,
+        act: impl FnOnce(&mut Conn) -> Poll<Result<T, NetError>>,
+    ) -> Poll<Result<T, NetError>> {
         self.with(act).unwrap_or(Poll::Ready(Err(NetError::Closed)))
     }
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        let conn = self.conn.get_mut().unwrap_or_else(PoisonError::into_inner).take();
+        let conn = self
+            .conn
+            .get_mut()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         if let (Some(conn), Some(back)) = (conn, self.back.take()) {
             // Where the owner is gone the connection is closed.
             let _ = back.send(conn);
@@ -66,9 +73,22 @@ pub(super) struct Lent {
 /// The halves of a stream on `conn`.
 pub(super) fn open_halves(conn: Conn) -> (SendHalf, RecvHalf, Lent) {
     let (back, returned) = oneshot::channel();
-    let shared = Arc::new(Shared { conn: Mutex::new(Some(conn)), back: Some(back) });
-    let lent = Lent { shared: Arc::downgrade(&shared), returned };
-    (SendHalf { shared: shared.clone(), unsent: false }, RecvHalf { shared }, lent)
+    let shared = Arc::new(Shared {
+        conn: Mutex::new(Some(conn)),
+        back: Some(back),
+    });
+    let lent = Lent {
+        shared: Arc::downgrade(&shared),
+        returned,
+    };
+    (
+        SendHalf {
+            shared: shared.clone(),
+            unsent: false,
+        },
+        RecvHalf { shared },
+        lent,
+    )
 }
 
 impl Lent {
@@ -88,7 +108,12 @@ impl Lent {
 impl SendHalf {
     /// Sends `parts`, and ends the direction behind the `last`; what is left in them has not been taken yet. Where nobody else
     /// waits for what comes, it listens for the peer's signs of life meanwhile.
-    pub(crate) async fn write(&mut self, parts: &mut [Bytes], last: bool, listens: bool) -> Result<(), NetError> {
+    pub(crate) async fn write(
+        &mut self,
+        parts: &mut [Bytes],
+        last: bool,
+        listens: bool,
+    ) -> Result<(), NetError> {
         let Self { shared, unsent } = self;
         poll_fn(|cx| {
             let written = shared.poll(|conn| {

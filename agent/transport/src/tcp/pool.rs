@@ -22,7 +22,9 @@ use super::conn::{Conn, Kind, tls_error};
 use super::half::open_halves;
 use super::tasks;
 use super::wire::Wire;
-use super::{CONNECTIONS_MAX, DIALS_MAX, HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX, LINKS_PER_PEER_MAX};
+use super::{
+    CONNECTIONS_MAX, DIALS_MAX, HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX, LINKS_PER_PEER_MAX,
+};
 use crate::error::{Chain, NetError};
 use crate::frame::Stream;
 use crate::keyed::Keyed;
@@ -165,7 +167,9 @@ impl Pool {
                 }
                 _ = sweep.tick() => self.close_unused(),
             }
-            self.metrics.tcp_connections.set(i64::try_from(self.connections()).unwrap_or(i64::MAX));
+            self.metrics
+                .tcp_connections
+                .set(i64::try_from(self.connections()).unwrap_or(i64::MAX));
         }
         drop(requests);
         // Also where it ends for want of somebody to ask.
@@ -183,7 +187,10 @@ impl Pool {
 
     fn open(&mut self, OpenRequest { peer, reply }: OpenRequest) {
         let now = Instant::now();
-        let failed = self.failed.peek(&peer.id).is_some_and(|since| now.duration_since(*since) < FAILED_FOR);
+        let failed = self
+            .failed
+            .peek(&peer.id)
+            .is_some_and(|since| now.duration_since(*since) < FAILED_FOR);
         let Some(reply) = reply else {
             if !failed && self.dialled_to(peer.id) == 0 {
                 // Why not, whoever wants a stream is told.
@@ -200,7 +207,9 @@ impl Pool {
             return;
         }
         // Nobody waits anew for what others have waited for in vain.
-        let is_slow = |(other, since): &(Peer, Instant)| other.id == peer.id && now.duration_since(*since) >= PATIENCE;
+        let is_slow = |(other, since): &(Peer, Instant)| {
+            other.id == peer.id && now.duration_since(*since) >= PATIENCE
+        };
         if self.dials.keys().any(is_slow) && !self.census.is_proven(peer.id) {
             let _ = reply.send(Err(Failure::Slow));
             return;
@@ -222,7 +231,12 @@ impl Pool {
             Err(Failure::Full)
         };
         match dialled {
-            Ok(()) => self.peers.entry(peer.id).or_default().waiting.push_back(reply),
+            Ok(()) => self
+                .peers
+                .entry(peer.id)
+                .or_default()
+                .waiting
+                .push_back(reply),
             Err(failure) => {
                 let _ = reply.send(Err(failure));
                 self.forget_if_gone(peer.id);
@@ -235,7 +249,13 @@ impl Pool {
         if !room || (self.is_full() && !self.make_room()) {
             return Err(Failure::Full);
         }
-        let dial = tasks::dial(self.listen, peer, self.tls.clone(), self.census.tcp(peer.id), self.timing);
+        let dial = tasks::dial(
+            self.listen,
+            peer,
+            self.tls.clone(),
+            self.census.tcp(peer.id),
+            self.timing,
+        );
         self.dials.spawn((peer, now), dial);
         Ok(())
     }
@@ -261,7 +281,10 @@ impl Pool {
         let dialling = self.dialling(peer.id);
         if let Some(entry) = self.peers.get_mut(&peer.id) {
             // Further dials may end better than this one; each of them is for one caller.
-            for reply in entry.waiting.drain(..entry.waiting.len().saturating_sub(dialling)) {
+            for reply in entry
+                .waiting
+                .drain(..entry.waiting.len().saturating_sub(dialling))
+            {
                 let _ = reply.send(Err(failure.clone()));
             }
         }
@@ -295,7 +318,10 @@ impl Pool {
 
     fn lend(&mut self, peer: NodeId, conn: Conn, reply: Reply) {
         let (send, receive, lent) = open_halves(conn);
-        self.lent.spawn(peer, tasks::over(lent, self.timing, self.first_max, self.closing.clone()));
+        self.lent.spawn(
+            peer,
+            tasks::over(lent, self.timing, self.first_max, self.closing.clone()),
+        );
         // A caller that is gone drops the stream, which brings the connection back.
         let _ = reply.send(Ok(Stream::tcp(send, receive)));
     }
@@ -307,11 +333,18 @@ impl Pool {
         let of_address = self.handshakes.count(|other| other.ip() == remote.ip());
         // Dropped, the connection is closed. A member uses QUIC meanwhile.
         if self.handshakes.len() < HANDSHAKES_MAX && of_address < HANDSHAKES_PER_ADDRESS_MAX {
-            self.handshakes.spawn(remote, tasks::shake(stream, self.acceptor.clone(), self.timing));
+            self.handshakes.spawn(
+                remote,
+                tasks::shake(stream, self.acceptor.clone(), self.timing),
+            );
         }
     }
 
-    fn shaken(&mut self, remote: SocketAddr, shaken: Result<io::Result<server::TlsStream<Wire>>, JoinError>) {
+    fn shaken(
+        &mut self,
+        remote: SocketAddr,
+        shaken: Result<io::Result<server::TlsStream<Wire>>, JoinError>,
+    ) {
         match shaken {
             Ok(Ok(stream)) => self.accepted(remote, stream),
             Ok(Err(error)) => match tls_error(&error) {
@@ -323,7 +356,10 @@ impl Pool {
     }
 
     fn accepted(&mut self, remote: SocketAddr, stream: server::TlsStream<Wire>) {
-        let peer = match self.tls.bearer(stream.get_ref().1.peer_certificates().unwrap_or_default()) {
+        let peer = match self
+            .tls
+            .bearer(stream.get_ref().1.peer_certificates().unwrap_or_default())
+        {
             Ok(peer) => peer,
             Err(refusal) => return self.refusals.note(remote.ip(), &refusal),
         };
@@ -336,7 +372,18 @@ impl Pool {
         // The side that dialled closes an unused connection first: it knows whether it is about to use it.
         let unused_max = self.timing.unused / UNUSED_PART * 5 / 4;
         let (streams, closing) = (self.streams.clone(), self.closing.clone());
-        self.serving.spawn(peer, tasks::serve(conn, peer, remote, streams, unused_max, self.timing, closing));
+        self.serving.spawn(
+            peer,
+            tasks::serve(
+                conn,
+                peer,
+                remote,
+                streams,
+                unused_max,
+                self.timing,
+                closing,
+            ),
+        );
     }
 
     // === All of them ===
@@ -358,7 +405,9 @@ impl Pool {
 
     /// Unused connections, with their peers and since when they are unused.
     fn idle(&self) -> impl Iterator<Item = (NodeId, Instant)> {
-        self.peers.iter().flat_map(|(peer, entry)| entry.idle.iter().map(|(since, _)| (*peer, *since)))
+        self.peers
+            .iter()
+            .flat_map(|(peer, entry)| entry.idle.iter().map(|(since, _)| (*peer, *since)))
     }
 
     fn is_full(&self) -> bool {
@@ -368,7 +417,9 @@ impl Pool {
     /// Closes the connection that was unused for longest; false if all are in use.
     fn make_room(&mut self) -> bool {
         let longest = self.idle().min_by_key(|(_, since)| *since);
-        let Some(entry) = longest.and_then(|(peer, _)| self.peers.get_mut(&peer)) else { return false };
+        let Some(entry) = longest.and_then(|(peer, _)| self.peers.get_mut(&peer)) else {
+            return false;
+        };
         drop(entry.idle.remove(0));
         true
     }
@@ -376,7 +427,9 @@ impl Pool {
     fn close_unused(&mut self) {
         let unused_max = self.timing.unused / UNUSED_PART;
         for entry in self.peers.values_mut() {
-            entry.idle.retain_mut(|(since, conn)| since.elapsed() < unused_max && conn.is_usable());
+            entry
+                .idle
+                .retain_mut(|(since, conn)| since.elapsed() < unused_max && conn.is_usable());
         }
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.forget_if_gone(peer));
@@ -384,7 +437,10 @@ impl Pool {
 
     /// Forgets a peer that there is no connection with. What is counted of it is not taken away while there is one.
     fn forget_if_gone(&mut self, peer: NodeId) {
-        let waiting = self.peers.get(&peer).is_some_and(|entry| !entry.waiting.is_empty());
+        let waiting = self
+            .peers
+            .get(&peer)
+            .is_some_and(|entry| !entry.waiting.is_empty());
         if !waiting && self.dialled_to(peer) + self.serving.count(|other| *other == peer) == 0 {
             self.peers.remove(&peer);
             self.census.strike_tcp(peer);

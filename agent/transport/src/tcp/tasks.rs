@@ -41,13 +41,18 @@ pub(super) async fn dial(
 ) -> Result<Conn, Failure> {
     let (config, verdict) = tls.client(peer.id).map_err(|_| Failure::Broken)?;
     let handshake = async {
-        let stream = super::connect(listen, peer.addr, &timing).await.map_err(|error| match error.kind() {
-            io::ErrorKind::ConnectionRefused => Failure::Closed,
-            _ => Failure::Silent,
-        })?;
+        let stream =
+            super::connect(listen, peer.addr, &timing)
+                .await
+                .map_err(|error| match error.kind() {
+                    io::ErrorKind::ConnectionRefused => Failure::Closed,
+                    _ => Failure::Silent,
+                })?;
         let name = ServerName::try_from(SERVER_NAME).map_err(|_| Failure::Broken)?;
         let connecting = TlsConnector::from(Arc::new(config)).connect(name, Wire::new(stream));
-        let stream = connecting.await.map_err(|error| refused(conn::lost(&error)))?;
+        let stream = connecting
+            .await
+            .map_err(|error| refused(conn::lost(&error)))?;
         let session = stream.get_ref().1;
         if session.alpn_protocol() != Some(ALPN) {
             return Err(Failure::Broken);
@@ -64,8 +69,14 @@ pub(super) async fn dial(
             Err(error) => Err(refused(error)),
         }
     };
-    let outcome = timeout(timing.connect, handshake).await.unwrap_or(Err(Failure::Silent));
-    outcome.map_err(|failure| verdict.get().map_or(failure, |refusal| Failure::Refused(NetError::Refused(*refusal))))
+    let outcome = timeout(timing.connect, handshake)
+        .await
+        .unwrap_or(Err(Failure::Silent));
+    outcome.map_err(|failure| {
+        verdict.get().map_or(failure, |refusal| {
+            Failure::Refused(NetError::Refused(*refusal))
+        })
+    })
 }
 
 fn refused(error: NetError) -> Failure {
@@ -87,7 +98,10 @@ pub(super) async fn shake(
         let stream = acceptor.accept(Wire::new(stream)).await?;
         // TLS lets in who names no protocol at all; this version wants its own.
         if stream.get_ref().1.alpn_protocol() != Some(ALPN) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, rustls::Error::NoApplicationProtocol));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                rustls::Error::NoApplicationProtocol,
+            ));
         }
         Ok(stream)
     };
@@ -114,8 +128,14 @@ pub(super) async fn serve(
             Some(Err(_)) | None => return NetError::Closed,
         }
         let (send, receive, lent) = open_halves(conn);
-        let incoming = Incoming { peer, remote, stream: Stream::tcp(send, receive) };
-        let Some(Ok(())) = closing.run_until_cancelled(streams.send(incoming)).await else { return NetError::Closed };
+        let incoming = Incoming {
+            peer,
+            remote,
+            stream: Stream::tcp(send, receive),
+        };
+        let Some(Ok(())) = closing.run_until_cancelled(streams.send(incoming)).await else {
+            return NetError::Closed;
+        };
         conn = match over(lent, timing, timing.idle, closing.clone()).await {
             Ok(conn) => conn,
             Err(error) => return error,

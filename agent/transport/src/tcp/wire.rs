@@ -24,7 +24,11 @@ pub(super) struct Wire {
 
 impl Wire {
     pub(super) fn new(stream: TcpStream) -> Self {
-        Self { stream, ahead: BytesMut::new(), want: READ_AHEAD_BYTES_MIN }
+        Self {
+            stream,
+            ahead: BytesMut::new(),
+            want: READ_AHEAD_BYTES_MIN,
+        }
     }
 
     pub(super) fn stream(&self) -> &TcpStream {
@@ -41,12 +45,20 @@ impl Wire {
 }
 
 impl AsyncRead for Wire {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.ahead.is_empty() {
             this.ahead.clear();
             this.ahead.reserve(this.want);
-            let read = ready!(tokio_util::io::poll_read_buf(Pin::new(&mut this.stream), cx, &mut this.ahead))?;
+            let read = ready!(tokio_util::io::poll_read_buf(
+                Pin::new(&mut this.stream),
+                cx,
+                &mut this.ahead
+            ))?;
             if read >= this.want {
                 this.want = (this.want * 2).min(READ_AHEAD_BYTES_MAX);
             }
@@ -59,7 +71,11 @@ impl AsyncRead for Wire {
 }
 
 impl AsyncWrite for Wire {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
     }
 

@@ -17,12 +17,18 @@ fn with_timing(mode: Mode, seed: u8, timing: Timing) -> (Transport, Arc<Metrics>
     let (key, metrics) = (key(&ring, seed), Arc::new(Metrics::default()));
     let tls = Tls::new(ring, &key).unwrap();
     let transport = Transport::with_tls(loopback(0), mode, tls, metrics.clone(), timing).unwrap();
-    let peer = Peer { id: key.id(), addr: transport.local_addr() };
+    let peer = Peer {
+        id: key.id(),
+        addr: transport.local_addr(),
+    };
     (transport, metrics, peer)
 }
 
 fn fallbacks(metrics: &Metrics, reason: TcpFallback) -> u64 {
-    metrics.tcp_fallbacks.get_or_create(&TcpFallbackLabel { reason }).get()
+    metrics
+        .tcp_fallbacks
+        .get_or_create(&TcpFallbackLabel { reason })
+        .get()
 }
 
 /// A whole exchange on a stream from `a` to `b`; where it was seen to come from.
@@ -56,8 +62,15 @@ async fn a_connection_is_used_again_after_a_whole_exchange() {
 /// Nothing is said between two streams, which is no silence of the peer.
 #[tokio::test]
 async fn a_connection_that_has_rested_is_used_again() {
-    let timing = Timing { idle: Duration::from_millis(400), keep_alive: Duration::from_millis(50), ..TIMING };
-    let (a, b) = (Node::with(Way::Tcp, 1, timing), Node::with(Way::Tcp, 2, timing));
+    let timing = Timing {
+        idle: Duration::from_millis(400),
+        keep_alive: Duration::from_millis(50),
+        ..TIMING
+    };
+    let (a, b) = (
+        Node::with(Way::Tcp, 1, timing),
+        Node::with(Way::Tcp, 2, timing),
+    );
     let first = exchange(&a, &b).await;
     tokio::time::sleep(timing.idle * 2).await;
     // Long enough for both sides to look whether the other lives.
@@ -86,14 +99,23 @@ async fn what_breaks_off_in_the_middle_takes_its_connection_with_it() {
     let (sent, far) = timeout(DEADLINE, sending).await.unwrap().unwrap();
     assert!(matches!(sent, Err(NetError::ClosedByPeer)), "{sent:?}");
     drop(far);
-    until("the connection is gone", || a.connections() == 0 && b.connections() == 0).await;
+    until("the connection is gone", || {
+        a.connections() == 0 && b.connections() == 0
+    })
+    .await;
 
     // The other way round: the sender gives up.
     let (mut near, mut far) = a.pair(&b).await;
     let piece = Bytes::from(vec![1; PieceSize::MAX_BYTES as usize]);
-    assert!(timeout(Duration::from_millis(50), far.send_bytes(piece)).await.is_err());
+    assert!(
+        timeout(Duration::from_millis(50), far.send_bytes(piece))
+            .await
+            .is_err()
+    );
     drop(far);
-    let broken = timeout(DEADLINE, near.receive_bytes(PieceSize::MAX_BYTES as usize)).await.unwrap();
+    let broken = timeout(DEADLINE, near.receive_bytes(PieceSize::MAX_BYTES as usize))
+        .await
+        .unwrap();
     assert!(matches!(broken, Err(NetError::ClosedByPeer)), "{broken:?}");
 }
 
@@ -126,10 +148,19 @@ async fn connections_with_one_peer_are_bounded() {
     }
     assert!(matches!(a.open(&b).await, Err(NetError::Full)));
     // The agent takes QUIC then.
-    let stream = timeout(DEADLINE, a.transport.open_bulk(b.peer())).await.unwrap().unwrap();
-    assert_eq!((stream.way(), fallbacks(&a.metrics, TcpFallback::Full)), (Way::Quic, 1));
+    let stream = timeout(DEADLINE, a.transport.open_bulk(b.peer()))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (stream.way(), fallbacks(&a.metrics, TcpFallback::Full)),
+        (Way::Quic, 1)
+    );
     streams.pop();
-    until("there is room", || a.connections() < LINKS_PER_PEER || b.connections() <= LINKS_PER_PEER).await;
+    until("there is room", || {
+        a.connections() < LINKS_PER_PEER || b.connections() <= LINKS_PER_PEER
+    })
+    .await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     streams.push(a.pair(&b).await);
 }
@@ -144,7 +175,10 @@ async fn where_tcp_is_closed_quic_is_used_at_once_and_from_then_on() {
         assert_eq!(stream.way(), Way::Quic);
     }
     assert_eq!(metrics.closed_ports.all(), [peer.addr].into());
-    let (closed, slow) = (fallbacks(&metrics, TcpFallback::Closed), fallbacks(&metrics, TcpFallback::Slow));
+    let (closed, slow) = (
+        fallbacks(&metrics, TcpFallback::Closed),
+        fallbacks(&metrics, TcpFallback::Slow),
+    );
     assert_eq!(closed + slow, 1, "one attempt");
     assert_eq!(fallbacks(&metrics, TcpFallback::Remembered), 2);
     assert_eq!(a.open(peer).await.unwrap().way(), Way::Quic);
@@ -166,23 +200,50 @@ async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
     let begin = std::time::Instant::now();
     let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
     // What it costs beyond a QUIC stream is a named time, an order of magnitude below this.
-    assert!(begin.elapsed() < Duration::from_secs(1), "{:?}", begin.elapsed());
-    assert_eq!((stream.way(), fallbacks(&metrics, TcpFallback::Slow)), (Way::Quic, 1));
+    assert!(
+        begin.elapsed() < Duration::from_secs(1),
+        "{:?}",
+        begin.elapsed()
+    );
+    assert_eq!(
+        (stream.way(), fallbacks(&metrics, TcpFallback::Slow)),
+        (Way::Quic, 1)
+    );
     // The dial goes on, and nobody else waits for it.
     let begin = std::time::Instant::now();
     let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
     assert!(begin.elapsed() < way::PATIENCE, "{:?}", begin.elapsed());
-    assert_eq!((stream.way(), fallbacks(&metrics, TcpFallback::Slow)), (Way::Quic, 2));
+    assert_eq!(
+        (stream.way(), fallbacks(&metrics, TcpFallback::Slow)),
+        (Way::Quic, 2)
+    );
     drop(mute);
 }
 
 #[tokio::test]
 async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
-    let (a, metrics, _) = with_timing(Mode::Auto, 1, Timing { idle: Duration::from_millis(600), ..TIMING });
+    let (a, metrics, _) = with_timing(
+        Mode::Auto,
+        1,
+        Timing {
+            idle: Duration::from_millis(600),
+            ..TIMING
+        },
+    );
     // It lets the other in and says nothing more, as where nothing but the handshake gets through.
-    let (b, _, peer) = with_timing(Mode::Auto, 2, Timing { keep_alive: DEADLINE, ..TIMING });
+    let (b, _, peer) = with_timing(
+        Mode::Auto,
+        2,
+        Timing {
+            keep_alive: DEADLINE,
+            ..TIMING
+        },
+    );
     a.expect_bulk(peer);
-    until("the connection is there", || a.shared.census.is_proven(peer.id)).await;
+    until("the connection is there", || {
+        a.shared.census.is_proven(peer.id)
+    })
+    .await;
     let mut stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
     assert_eq!(stream.way(), Way::Tcp);
     stream.send(&7u8).await.unwrap();
@@ -192,7 +253,13 @@ async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
     drop(stream);
     let next = async {
         // The connection is cleared up in the background.
-        while timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap().way() == Way::Tcp {}
+        while timeout(DEADLINE, a.open_bulk(peer))
+            .await
+            .unwrap()
+            .unwrap()
+            .way()
+            == Way::Tcp
+        {}
     };
     timeout(DEADLINE, next).await.unwrap();
     assert_eq!(fallbacks(&metrics, TcpFallback::Remembered), 1);
@@ -204,33 +271,62 @@ async fn a_piece_that_was_expected_finds_a_connection() {
     for _ in 0..3 {
         a.expect_bulk(peer);
     }
-    until("the connection is there", || a.shared.census.is_proven(peer.id)).await;
+    until("the connection is there", || {
+        a.shared.census.is_proven(peer.id)
+    })
+    .await;
     let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
     a.expect_bulk(peer);
-    assert_eq!((stream.way(), metrics.tcp_connections.get()), (Way::Tcp, 1), "one for all of them");
+    assert_eq!(
+        (stream.way(), metrics.tcp_connections.get()),
+        (Way::Tcp, 1),
+        "one for all of them"
+    );
 }
 
 #[tokio::test]
 async fn pieces_go_over_tcp_and_calls_as_they_are_told() {
-    for (mode, talk) in [(Mode::Auto, Way::Quic), (Mode::Tcp, Way::Tcp), (Mode::Quic, Way::Quic)] {
+    for (mode, talk) in [
+        (Mode::Auto, Way::Quic),
+        (Mode::Tcp, Way::Tcp),
+        (Mode::Quic, Way::Quic),
+    ] {
         let ((a, metrics, _), (_b, _, peer)) = (with_mode(mode, 1), with_mode(Mode::Auto, 2));
         a.expect_bulk(peer);
-        assert_eq!(timeout(DEADLINE, a.open(peer)).await.unwrap().unwrap().way(), talk, "{mode:?}");
+        assert_eq!(
+            timeout(DEADLINE, a.open(peer))
+                .await
+                .unwrap()
+                .unwrap()
+                .way(),
+            talk,
+            "{mode:?}"
+        );
         let mut bulk = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
         if mode != Mode::Quic && bulk.way() == Way::Quic {
             // The first dial took longer than somebody waits for it, on a busy machine.
-            until("the connection is there", || metrics.tcp_connections.get() > 0).await;
+            until("the connection is there", || {
+                metrics.tcp_connections.get() > 0
+            })
+            .await;
             tokio::time::sleep(Duration::from_millis(200)).await;
             bulk = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
         }
         assert_eq!(bulk.way() == Way::Tcp, mode != Mode::Quic, "{mode:?}");
-        assert_eq!(metrics.tcp_connections.get() > 0, mode != Mode::Quic, "who uses QUIC alone expects nothing");
+        assert_eq!(
+            metrics.tcp_connections.get() > 0,
+            mode != Mode::Quic,
+            "who uses QUIC alone expects nothing"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_slow_handshake_is_dropped_and_one_address_does_not_keep_others_out() {
-    let timing = Timing { connect: Duration::from_millis(500), ..TIMING };
+    let timing = Timing {
+        connect: Duration::from_millis(500),
+        ..TIMING
+    };
     let (a, b) = (Node::start(Way::Tcp, 1), Node::with(Way::Tcp, 2, timing));
     let addr = b.transport.local_addr();
     let mut slow = Vec::new();
@@ -242,15 +338,32 @@ async fn a_slow_handshake_is_dropped_and_one_address_does_not_keep_others_out() 
     socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
     let stream = socket.connect(addr).await.unwrap();
     let ring = ring(1);
-    let (config, _) = Tls::new(ring.clone(), &key(&ring, 9)).unwrap().client(b.id).unwrap();
+    let (config, _) = Tls::new(ring.clone(), &key(&ring, 9))
+        .unwrap()
+        .client(b.id)
+        .unwrap();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    let member = timeout(DEADLINE, connector.connect("darter".try_into().unwrap(), stream)).await.unwrap();
+    let member = timeout(
+        DEADLINE,
+        connector.connect("darter".try_into().unwrap(), stream),
+    )
+    .await
+    .unwrap();
     assert!(member.is_ok(), "{member:?}");
     // And they all end.
     for mut stream in slow {
-        let ended = timeout(DEADLINE, tokio::io::AsyncReadExt::read(&mut stream, &mut [0])).await.unwrap();
+        let ended = timeout(
+            DEADLINE,
+            tokio::io::AsyncReadExt::read(&mut stream, &mut [0]),
+        )
+        .await
+        .unwrap();
         assert!(ended.is_err() || ended.unwrap() == 0);
     }
     exchange(&a, &b).await;
-    assert_eq!(b.metrics.peers_refused.get(), 0, "they said nothing that could be refused");
+    assert_eq!(
+        b.metrics.peers_refused.get(),
+        0,
+        "they said nothing that could be refused"
+    );
 }

@@ -35,12 +35,17 @@ async fn assert_refused(dialler: &Node, listener: &Node, outcome: Result<Stream,
         Ok(mut stream) => {
             let _ = stream.send(&()).await;
             let refused = timeout(DEADLINE, stream.receive::<()>()).await.unwrap();
-            assert!(matches!(refused, Err(NetError::RefusedByPeer)), "{refused:?}");
+            assert!(
+                matches!(refused, Err(NetError::RefusedByPeer)),
+                "{refused:?}"
+            );
         }
         Err(other) => panic!("{other:?}"),
     }
-    until("both count it", || dialler.metrics.peers_refused.get() == 1 && listener.metrics.peers_refused.get() == 1)
-        .await;
+    until("both count it", || {
+        dialler.metrics.peers_refused.get() == 1 && listener.metrics.peers_refused.get() == 1
+    })
+    .await;
     let mut queue = listener.transport.shared.incoming.lock().await;
     assert!(queue.try_recv().is_err(), "a stream of a stranger");
 }
@@ -48,7 +53,10 @@ async fn assert_refused(dialler: &Node, listener: &Node, outcome: Result<Stream,
 async fn another_cluster_is_refused_in_both_directions(way: Way) {
     let (a, b) = (Node::start(way, 1), stranger(way, 2));
     let outcome = a.open(&b).await;
-    assert!(matches!(outcome, Err(NetError::Refused(Refusal::NotAMember))), "{outcome:?}");
+    assert!(
+        matches!(outcome, Err(NetError::Refused(Refusal::NotAMember))),
+        "{outcome:?}"
+    );
     assert_refused(&a, &b, outcome).await;
     let (a, b) = (stranger(way, 1), Node::start(way, 2));
     let outcome = a.open(&b).await;
@@ -59,7 +67,10 @@ async fn a_secret_that_only_one_side_has_yet_is_refused_by_the_other(way: Way) {
     // The dialler already sends under the new secret and still accepts the old; the listener has the old one only.
     let both = Arc::new(ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap());
     let node = key(&both, 1);
-    let (a, b) = (member(way, Tls::new(both, &node).unwrap(), node.id()), Node::start(way, 2));
+    let (a, b) = (
+        member(way, Tls::new(both, &node).unwrap(), node.id()),
+        Node::start(way, 2),
+    );
     let outcome = a.open(&b).await;
     assert_refused(&a, &b, outcome).await;
 }
@@ -67,9 +78,22 @@ async fn a_secret_that_only_one_side_has_yet_is_refused_by_the_other(way: Way) {
 async fn another_member_than_the_one_dialled_is_refused(way: Way) {
     let (a, b) = (Node::start(way, 1), Node::start(way, 2));
     let expected = NodeId::from_bytes([9; 16]);
-    let outcome = a.open_to(Peer { id: expected, ..b.peer() }).await;
-    let Err(NetError::Refused(refusal)) = outcome else { panic!("{outcome:?}") };
-    assert_eq!(refusal, Refusal::Another { expected, found: b.id });
+    let outcome = a
+        .open_to(Peer {
+            id: expected,
+            ..b.peer()
+        })
+        .await;
+    let Err(NetError::Refused(refusal)) = outcome else {
+        panic!("{outcome:?}")
+    };
+    assert_eq!(
+        refusal,
+        Refusal::Another {
+            expected,
+            found: b.id
+        }
+    );
     assert_refused(&a, &b, Err(refusal.into())).await;
     // Its right name is served nevertheless.
     let _streams = a.pair(&b).await;
@@ -78,7 +102,13 @@ async fn another_member_than_the_one_dialled_is_refused(way: Way) {
 async fn a_forged_certificate_is_refused(way: Way) {
     let ring = ring(1);
     let (victim, thief) = (key(&ring, 3), key(&ring, 4));
-    let forged = |credentials| member(way, Tls::with_credentials(ring.clone(), credentials).unwrap(), victim.id());
+    let forged = |credentials| {
+        member(
+            way,
+            Tls::with_credentials(ring.clone(), credentials).unwrap(),
+            victim.id(),
+        )
+    };
     // The victim's tag on the thief's key, then the victim's whole certificate without the key that belongs to it.
     let copied_tag = || forge::with_tag_of(&thief, &victim.signer());
     let copied_certificate = || forge::with_certificate_of(&thief, &victim);
@@ -86,22 +116,37 @@ async fn a_forged_certificate_is_refused(way: Way) {
     for make in makers {
         let (a, listener) = (forged(make()), Node::start(way, 2));
         let outcome = a.open(&listener).await;
-        assert!(!matches!(outcome, Err(NetError::Unreachable)), "{outcome:?}");
+        assert!(
+            !matches!(outcome, Err(NetError::Unreachable)),
+            "{outcome:?}"
+        );
         assert_refused_by_server(&listener, outcome).await;
 
         let (a, listener) = (Node::start(way, 1), forged(make()));
         let outcome = a.open(&listener).await;
-        assert!(matches!(outcome, Err(NetError::Refused(_) | NetError::Protocol)), "{outcome:?}");
-        until("the listener learns of it", || listener.metrics.peers_refused.get() == 1).await;
+        assert!(
+            matches!(outcome, Err(NetError::Refused(_) | NetError::Protocol)),
+            "{outcome:?}"
+        );
+        until("the listener learns of it", || {
+            listener.metrics.peers_refused.get() == 1
+        })
+        .await;
     }
 }
 
 async fn assert_refused_by_server(listener: &Node, outcome: Result<Stream, NetError>) {
     if let Ok(mut stream) = outcome {
         let refused = timeout(DEADLINE, stream.receive::<()>()).await.unwrap();
-        assert!(matches!(refused, Err(NetError::RefusedByPeer)), "{refused:?}");
+        assert!(
+            matches!(refused, Err(NetError::RefusedByPeer)),
+            "{refused:?}"
+        );
     }
-    until("the listener counts it", || listener.metrics.peers_refused.get() == 1).await;
+    until("the listener counts it", || {
+        listener.metrics.peers_refused.get() == 1
+    })
+    .await;
 }
 
 /// Shows no certificate.
@@ -136,7 +181,11 @@ async fn dial_raw(to: &Node, change: impl FnOnce(&mut rustls::ClientConfig)) {
 async fn dial_quic(to: &Node, config: rustls::ClientConfig) {
     let endpoint = quinn::Endpoint::client(loopback(0)).unwrap();
     let config = quic::client(config, &TIMING).unwrap();
-    let error = match endpoint.connect_with(config, to.transport.local_addr(), "darter").unwrap().await {
+    let error = match endpoint
+        .connect_with(config, to.transport.local_addr(), "darter")
+        .unwrap()
+        .await
+    {
         Ok(connection) => connection.closed().await,
         Err(error) => error,
     };
@@ -144,20 +193,35 @@ async fn dial_quic(to: &Node, config: rustls::ClientConfig) {
 }
 
 async fn dial_tcp(to: &Node, config: rustls::ClientConfig) {
-    let stream = tokio::net::TcpStream::connect(to.transport.local_addr()).await.unwrap();
+    let stream = tokio::net::TcpStream::connect(to.transport.local_addr())
+        .await
+        .unwrap();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    let error = match connector.connect("darter".try_into().unwrap(), stream).await {
-        Ok(mut stream) => tokio::io::AsyncReadExt::read_u8(&mut stream).await.unwrap_err(),
+    let error = match connector
+        .connect("darter".try_into().unwrap(), stream)
+        .await
+    {
+        Ok(mut stream) => tokio::io::AsyncReadExt::read_u8(&mut stream)
+            .await
+            .unwrap_err(),
         Err(error) => error,
     };
-    let told = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
+    let told = error
+        .get_ref()
+        .is_some_and(|inner| inner.is::<rustls::Error>());
     // Who names no protocol at all is not told why.
-    assert!(told || error.kind() == std::io::ErrorKind::UnexpectedEof, "{error:?}");
+    assert!(
+        told || error.kind() == std::io::ErrorKind::UnexpectedEof,
+        "{error:?}"
+    );
 }
 
 async fn a_client_without_certificate_is_refused(way: Way) {
     let b = Node::start(way, 2);
-    dial_raw(&b, |config| config.client_auth_cert_resolver = Arc::new(Nothing)).await;
+    dial_raw(&b, |config| {
+        config.client_auth_cert_resolver = Arc::new(Nothing)
+    })
+    .await;
     until("it is counted", || b.metrics.peers_refused.get() == 1).await;
 }
 
@@ -182,7 +246,9 @@ async fn sessions_are_not_resumed() {
     let endpoint = quinn::Endpoint::client(loopback(0)).unwrap();
     for _ in 0..2 {
         let config = quic::client(config.clone(), &TIMING).unwrap();
-        let connecting = endpoint.connect_with(config, b.transport.local_addr(), "darter").unwrap();
+        let connecting = endpoint
+            .connect_with(config, b.transport.local_addr(), "darter")
+            .unwrap();
         let connecting = connecting.into_0rtt().err().unwrap();
         let connection = timeout(DEADLINE, connecting).await.unwrap().unwrap();
         let (mut send, _receive) = connection.open_bi().await.unwrap();

@@ -22,7 +22,11 @@ pub struct Egress {
 impl Egress {
     /// Puts the parts together.
     pub fn new(dialer: Dialer, proxies: Proxies, tls: RegistryTls) -> Self {
-        Self { dialer, proxies, tls }
+        Self {
+            dialer,
+            proxies,
+            tls,
+        }
     }
 
     /// The CA that is configured for `host` at `port`.
@@ -45,19 +49,38 @@ impl Egress {
         let (https, host, port) = place(url);
         if https {
             let name = server_name(&host)?;
-            return self.tls.secure(self.open(&host, port, receive_bytes).await?, name, port, also).await;
+            return self
+                .tls
+                .secure(
+                    self.open(&host, port, receive_bytes).await?,
+                    name,
+                    port,
+                    also,
+                )
+                .await;
         }
         let Some(proxy) = self.proxies.to(false, &host, port) else {
-            return Ok(Link::Plain(self.dialer.dial(&host, port, receive_bytes).await?));
+            return Ok(Link::Plain(
+                self.dialer.dial(&host, port, receive_bytes).await?,
+            ));
         };
         self.dialer.judge_unresolved(&host, port)?;
-        Ok(Link::Proxy(Box::new(self.reach(&proxy, &host, receive_bytes).await?)))
+        Ok(Link::Proxy(Box::new(
+            self.reach(&proxy, &host, receive_bytes).await?,
+        )))
     }
 
     /// Opens a connection on which nothing has been said yet. What is said on it is mostly TLS, so the proxy is the one for HTTPS.
-    pub async fn open(&self, host: &str, port: u16, receive_bytes: Option<u32>) -> Result<Link, DialError> {
+    pub async fn open(
+        &self,
+        host: &str,
+        port: u16,
+        receive_bytes: Option<u32>,
+    ) -> Result<Link, DialError> {
         let Some(proxy) = self.proxies.to(true, host, port) else {
-            return Ok(Link::Plain(self.dialer.dial(host, port, receive_bytes).await?));
+            return Ok(Link::Plain(
+                self.dialer.dial(host, port, receive_bytes).await?,
+            ));
         };
         self.dialer.judge_unresolved(host, port)?;
         let mut link = self.reach(&proxy, host, receive_bytes).await?;
@@ -66,14 +89,30 @@ impl Egress {
         Ok(link)
     }
 
-    async fn reach(&self, proxy: &Intercept, host: &str, receive_bytes: Option<u32>) -> Result<Link, DialError> {
+    async fn reach(
+        &self,
+        proxy: &Intercept,
+        host: &str,
+        receive_bytes: Option<u32>,
+    ) -> Result<Link, DialError> {
         let (https, name, port) = place(proxy.uri());
         let reached = async {
-            let link = Link::Plain(self.dialer.dial_judged(&name, port, receive_bytes, true).await?);
-            if https { self.tls.secure(link, server_name(&name)?, port, None).await } else { Ok(link) }
+            let link = Link::Plain(
+                self.dialer
+                    .dial_judged(&name, port, receive_bytes, true)
+                    .await?,
+            );
+            if https {
+                self.tls.secure(link, server_name(&name)?, port, None).await
+            } else {
+                Ok(link)
+            }
         };
         reached.await.map_err(|error| match error {
-            DialError::Refused { reason: RefusedAddress::Own, .. } => failed(proxy, host, ProxyError::Own),
+            DialError::Refused {
+                reason: RefusedAddress::Own,
+                ..
+            } => failed(proxy, host, ProxyError::Own),
             error => failed(proxy, host, ProxyError::Unreachable(Box::new(error))),
         })
     }
@@ -81,5 +120,9 @@ impl Egress {
 
 fn failed(proxy: &Intercept, host: &str, reason: ProxyError) -> DialError {
     let (_, name, port) = place(proxy.uri());
-    DialError::Proxy { host: host.to_owned(), proxy: authority(&name, port), reason }
+    DialError::Proxy {
+        host: host.to_owned(),
+        proxy: authority(&name, port),
+        reason,
+    }
 }

@@ -76,7 +76,11 @@ pub(super) fn judge_name(name: &str) -> Result<(), RefusedAddress> {
 }
 
 /// Judges one address. `local` says that its host was configured by name; `listeners` is where this agent listens.
-pub fn judge(address: SocketAddr, local: bool, listeners: &[SocketAddr]) -> Result<(), RefusedAddress> {
+pub fn judge(
+    address: SocketAddr,
+    local: bool,
+    listeners: &[SocketAddr],
+) -> Result<(), RefusedAddress> {
     let kind = match address.ip() {
         IpAddr::V4(ip) => v4(ip),
         IpAddr::V6(ip) => v6(ip),
@@ -88,9 +92,14 @@ pub fn judge(address: SocketAddr, local: bool, listeners: &[SocketAddr]) -> Resu
     }
     let listens = |listener: &SocketAddr| {
         listener.port() == address.port()
-            && (listener.ip() == address.ip().to_canonical() || listener.ip().is_unspecified() && is_own(address.ip()))
+            && (listener.ip() == address.ip().to_canonical()
+                || listener.ip().is_unspecified() && is_own(address.ip()))
     };
-    if listeners.iter().any(listens) { Err(RefusedAddress::Own) } else { Ok(()) }
+    if listeners.iter().any(listens) {
+        Err(RefusedAddress::Own)
+    } else {
+        Ok(())
+    }
 }
 
 fn v4(ip: Ipv4Addr) -> Option<RefusedAddress> {
@@ -234,13 +243,27 @@ mod tests {
     #[test]
     fn the_agent_is_refused_where_it_listens_and_others_are_not() {
         let at = |text: &str| {
-            judge(text.parse().unwrap(), true, &["127.0.0.1:65001", "[::]:65002"].map(|own| own.parse().unwrap()))
+            judge(
+                text.parse().unwrap(),
+                true,
+                &["127.0.0.1:65001", "[::]:65002"].map(|own| own.parse().unwrap()),
+            )
         };
-        for own in ["127.0.0.1:65001", "[::ffff:127.0.0.1]:65001", "127.0.0.1:65002", "127.0.0.2:65002"] {
+        for own in [
+            "127.0.0.1:65001",
+            "[::ffff:127.0.0.1]:65001",
+            "127.0.0.1:65002",
+            "127.0.0.2:65002",
+        ] {
             assert_eq!(at(own), Err(RefusedAddress::Own), "{own}");
         }
         // 192.0.2.0/24 is nobody's.
-        for other in ["127.0.0.1:5000", "127.0.0.2:65001", "192.0.2.1:65001", "192.0.2.1:65002"] {
+        for other in [
+            "127.0.0.1:5000",
+            "127.0.0.2:65001",
+            "192.0.2.1:65001",
+            "192.0.2.1:65002",
+        ] {
             assert_eq!(at(other), Ok(()), "{other}");
         }
     }

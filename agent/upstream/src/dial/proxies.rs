@@ -14,7 +14,12 @@ use super::filter::{self, RefusedAddress};
 use super::{authority, place};
 
 /// Names that mean this machine wherever they are resolved.
-const LOOPBACK_NAMES: [&str; 4] = ["localhost", "localhost.localdomain", "ip6-localhost", "ip6-loopback"];
+const LOOPBACK_NAMES: [&str; 4] = [
+    "localhost",
+    "localhost.localdomain",
+    "ip6-localhost",
+    "ip6-loopback",
+];
 
 /// The proxies of one agent; for most, none.
 #[derive(Debug)]
@@ -38,7 +43,10 @@ enum Unusable {
 impl Proxies {
     /// None, whatever the environment says.
     pub fn none() -> Self {
-        Self { matcher: Matcher::builder().build(), direct: Vec::new() }
+        Self {
+            matcher: Matcher::builder().build(),
+            direct: Vec::new(),
+        }
     }
 
     /// Reads the environment. What cannot be used is said in the log; `listeners` is where this agent listens.
@@ -48,7 +56,8 @@ impl Proxies {
 
     /// The same for variables from anywhere.
     pub fn read(variable: impl Fn(&str) -> Option<String>, listeners: &[SocketAddr]) -> Self {
-        let value = |names: &[&'static str]| names.iter().find_map(|name| Some((*name, variable(name)?)));
+        let value =
+            |names: &[&'static str]| names.iter().find_map(|name| Some((*name, variable(name)?)));
         let proxy = |names: &[&'static str]| {
             // An empty one stands for no proxy, also where there is one for all.
             let (name, value) = value(names).or_else(|| value(&["all_proxy", "ALL_PROXY"]))?;
@@ -65,30 +74,53 @@ impl Proxies {
                 }
             }
         };
-        let (http, https) = (proxy(&["http_proxy"]), proxy(&["https_proxy", "HTTPS_PROXY"]));
+        let (http, https) = (
+            proxy(&["http_proxy"]),
+            proxy(&["https_proxy", "HTTPS_PROXY"]),
+        );
         let (_, exceptions) = value(&["no_proxy", "NO_PROXY"]).unwrap_or_default();
         let (mut names, mut direct) = (Vec::new(), Vec::new());
         for name in exceptions.split([',', ' ']).filter(|name| !name.is_empty()) {
             // A domain and all below it, with or without a mark for that.
-            let name = name.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(name);
+            let name = name
+                .strip_prefix('*')
+                .filter(|rest| rest.starts_with('.'))
+                .unwrap_or(name);
             match name.trim_start_matches('.').parse::<HostPort>() {
                 Ok(host) if host.port.is_some() => {
-                    direct.extend([false, true].map(|below| HostPattern { host: host.clone(), below }));
+                    direct.extend([false, true].map(|below| HostPattern {
+                        host: host.clone(),
+                        below,
+                    }));
                 }
                 _ => names.push(name),
             }
         }
-        let matcher = Matcher::builder().http(http.unwrap_or_default()).https(https.unwrap_or_default());
-        Self { matcher: matcher.no(names.join(",")).build(), direct }
+        let matcher = Matcher::builder()
+            .http(http.unwrap_or_default())
+            .https(https.unwrap_or_default());
+        Self {
+            matcher: matcher.no(names.join(",")).build(),
+            direct,
+        }
     }
 
     /// The proxy that leads to `host`, canonical, over HTTP or HTTPS. None leads to this machine.
     pub(super) fn to(&self, https: bool, host: &str, port: u16) -> Option<Intercept> {
-        if is_loopback(host) || self.direct.iter().any(|pattern| pattern.matches(host, port)) {
+        if is_loopback(host)
+            || self
+                .direct
+                .iter()
+                .any(|pattern| pattern.matches(host, port))
+        {
             return None;
         }
         let scheme = if https { "https" } else { "http" };
-        self.matcher.intercept(&format!("{scheme}://{}/", authority(host, port)).parse().ok()?)
+        self.matcher.intercept(
+            &format!("{scheme}://{}/", authority(host, port))
+                .parse()
+                .ok()?,
+        )
     }
 }
 
@@ -105,13 +137,20 @@ fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, Un
         return Ok(None);
     }
     let any = Uri::from_static("https://registry.example.org/");
-    let proxy = Matcher::builder().https(value).build().intercept(&any).ok_or(Unusable::Url)?;
+    let proxy = Matcher::builder()
+        .https(value)
+        .build()
+        .intercept(&any)
+        .ok_or(Unusable::Url)?;
     let (https, host, port) = place(proxy.uri());
     if !https && proxy.uri().scheme_str() != Some("http") {
         return Err(Unusable::Url);
     }
     // Other names are judged when they are resolved. Not every host has ::1.
-    let address = host.parse().ok().filter(|address| *address != IpAddr::from(Ipv6Addr::LOCALHOST));
+    let address = host
+        .parse()
+        .ok()
+        .filter(|address| *address != IpAddr::from(Ipv6Addr::LOCALHOST));
     let address = address.or_else(|| is_loopback(&host).then_some(Ipv4Addr::LOCALHOST.into()));
     match address.map(|address| filter::judge(SocketAddr::new(address, port), true, listeners)) {
         Some(Err(RefusedAddress::Own)) => Err(Unusable::Own),
@@ -125,34 +164,58 @@ mod tests {
     use super::*;
 
     fn proxies(variables: &[(&str, &str)]) -> Proxies {
-        let variable =
-            |name: &str| variables.iter().find(|(own, _)| *own == name).map(|(_, value)| (*value).to_owned());
+        let variable = |name: &str| {
+            variables
+                .iter()
+                .find(|(own, _)| *own == name)
+                .map(|(_, value)| (*value).to_owned())
+        };
         Proxies::read(variable, &["[::]:65001".parse().unwrap()])
     }
 
     /// The proxies to a host over HTTPS and over HTTP.
     fn to(variables: &[(&str, &str)], host: &str, port: u16) -> [Option<String>; 2] {
         let proxies = proxies(variables);
-        [true, false].map(|https| proxies.to(https, host, port).map(|proxy| proxy.uri().to_string()))
+        [true, false].map(|https| {
+            proxies
+                .to(https, host, port)
+                .map(|proxy| proxy.uri().to_string())
+        })
     }
 
     #[test]
     fn the_variables_are_read_as_curl_reads_them() {
-        let (a, b) = (Some("http://a:3128/".to_owned()), Some("https://b/".to_owned()));
+        let (a, b) = (
+            Some("http://a:3128/".to_owned()),
+            Some("https://b/".to_owned()),
+        );
         for (variables, expected) in [
             (&[][..], [None, None]),
             (&[("HTTPS_PROXY", "http://a:3128")], [a.clone(), None]),
-            (&[("HTTPS_PROXY", "http://x"), ("https_proxy", "a:3128")], [a.clone(), None]),
+            (
+                &[("HTTPS_PROXY", "http://x"), ("https_proxy", "a:3128")],
+                [a.clone(), None],
+            ),
             // In the environment of a CGI script a request's header is called so.
             (&[("HTTP_PROXY", "http://a:3128")], [None, None]),
             (&[("http_proxy", "http://a:3128/")], [None, a.clone()]),
             (&[("ALL_PROXY", "https://b")], [b.clone(), b.clone()]),
-            (&[("all_proxy", "https://b"), ("http_proxy", "a:3128")], [b.clone(), a.clone()]),
-            (&[("all_proxy", "https://b"), ("https_proxy", "")], [None, b.clone()]),
+            (
+                &[("all_proxy", "https://b"), ("http_proxy", "a:3128")],
+                [b.clone(), a.clone()],
+            ),
+            (
+                &[("all_proxy", "https://b"), ("https_proxy", "")],
+                [None, b.clone()],
+            ),
             (&[("ALL_PROXY", "socks5://s:1080")], [None, None]),
             (&[("ALL_PROXY", "http://")], [None, None]),
         ] {
-            assert_eq!(to(variables, "registry.example.org", 443), expected, "{variables:?}");
+            assert_eq!(
+                to(variables, "registry.example.org", 443),
+                expected,
+                "{variables:?}"
+            );
         }
     }
 
@@ -182,7 +245,11 @@ mod tests {
             ("", "localhost", 5000, false),
             ("", "a.localhost", 5000, false),
         ] {
-            let [https, _] = to(&[("HTTPS_PROXY", "http://a:3128"), ("NO_PROXY", exceptions)], host, port);
+            let [https, _] = to(
+                &[("HTTPS_PROXY", "http://a:3128"), ("NO_PROXY", exceptions)],
+                host,
+                port,
+            );
             assert_eq!(https.is_some(), proxied, "{exceptions:?}: {host}:{port}");
         }
     }
@@ -197,12 +264,20 @@ mod tests {
             ("http://192.0.2.1:65001", Ok(())),
         ] {
             assert_eq!(
-                usable(value, &["[::]:65001".parse().unwrap()]).map(|proxy| assert!(proxy.is_some())),
+                usable(value, &["[::]:65001".parse().unwrap()])
+                    .map(|proxy| assert!(proxy.is_some())),
                 expected,
                 "{value}"
             );
         }
-        assert!(to(&[("HTTPS_PROXY", "http://127.0.0.1:65001")], "registry.example.org", 443)[0].is_none());
+        assert!(
+            to(
+                &[("HTTPS_PROXY", "http://127.0.0.1:65001")],
+                "registry.example.org",
+                443
+            )[0]
+            .is_none()
+        );
         let is_own = |value| usable(value, &["127.0.0.2:65001".parse().unwrap()]).is_err();
         assert!(is_own("127.0.0.2:65001") && !is_own("127.0.0.3:65001"));
     }

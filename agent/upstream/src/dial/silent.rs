@@ -29,8 +29,14 @@ impl Silent {
 
     /// How long each address of a host may take to accept.
     pub(super) fn patience(&self, host: &str, port: u16) -> Duration {
-        let silent = lock(&self.0).get(&(host.to_owned(), port)).is_some_and(|at| at.elapsed() < times::MEMORY);
-        if silent { SHORT_TIMEOUT } else { ATTEMPT_TIMEOUT }
+        let silent = lock(&self.0)
+            .get(&(host.to_owned(), port))
+            .is_some_and(|at| at.elapsed() < times::MEMORY);
+        if silent {
+            SHORT_TIMEOUT
+        } else {
+            ATTEMPT_TIMEOUT
+        }
     }
 
     /// Notes how a dial has ended.
@@ -54,7 +60,10 @@ mod tests {
         let patience = || silent.patience("registry.example.org", 443);
         assert_eq!(patience(), ATTEMPT_TIMEOUT);
         silent.note("registry.example.org", 443, true);
-        assert_eq!((patience(), silent.patience("registry.example.org", 80)), (SHORT_TIMEOUT, ATTEMPT_TIMEOUT));
+        assert_eq!(
+            (patience(), silent.patience("registry.example.org", 80)),
+            (SHORT_TIMEOUT, ATTEMPT_TIMEOUT)
+        );
         silent.note("registry.example.org", 443, false);
         assert_eq!(patience(), ATTEMPT_TIMEOUT);
         silent.note("registry.example.org", 443, true);

@@ -52,7 +52,9 @@ impl RegistryTls {
     ) -> Result<Self, SetupError> {
         let host: Arc<[_]> = rustls_native_certs::load_native_certs().certs.into();
         let plain = trusting([host.clone(), Arc::default()])?;
-        let private = authorities.into_iter().map(|(name, own)| Ok((name, trusting([host.clone(), own.into()])?)));
+        let private = authorities
+            .into_iter()
+            .map(|(name, own)| Ok((name, trusting([host.clone(), own.into()])?)));
         let mut private: Vec<_> = private.collect::<Result<_, SetupError>>()?;
         // The more specific pattern wins.
         private.sort_by_key(|(pattern, _)| pattern.host.port.is_none());
@@ -62,17 +64,26 @@ impl RegistryTls {
     /// For one call of a person: the host's roots and these certificates, whatever the registry.
     pub fn trusting(own: Vec<CertificateDer<'static>>) -> Result<Self, SetupError> {
         let host = rustls_native_certs::load_native_certs().certs;
-        Ok(Self { plain: trusting([host.into(), own.into()])?, private: Vec::new() })
+        Ok(Self {
+            plain: trusting([host.into(), own.into()])?,
+            private: Vec::new(),
+        })
     }
 
     /// For one call of a person who verifies in another way.
     pub fn verified_by(verifier: Arc<dyn ServerCertVerifier>) -> Result<Self, SetupError> {
-        Ok(Self { plain: config(verifier)?, private: Vec::new() })
+        Ok(Self {
+            plain: config(verifier)?,
+            private: Vec::new(),
+        })
     }
 
     /// The CA that is configured for `host` at `port`.
     pub fn private_ca(&self, host: &str, port: u16) -> Option<PrivateCa> {
-        self.private.iter().position(|(pattern, _)| pattern.matches(host, port)).map(PrivateCa)
+        self.private
+            .iter()
+            .position(|(pattern, _)| pattern.matches(host, port))
+            .map(PrivateCa)
     }
 
     /// Makes the other end of `link` prove that it is `name`. Where no CA is configured for it, `also` counts beside this machine's
@@ -85,20 +96,41 @@ impl RegistryTls {
         also: Option<PrivateCa>,
     ) -> Result<Link, DialError> {
         let host = name.to_str().into_owned();
-        let private = self.private_ca(&host, port).or(also).and_then(|PrivateCa(at)| self.private.get(at));
+        let private = self
+            .private_ca(&host, port)
+            .or(also)
+            .and_then(|PrivateCa(at)| self.private.get(at));
         let config = private.map_or(&self.plain, |(_, config)| config);
         // What the kernel has is read at once, and not a record at a time.
         let link = BufReader::with_capacity(READ_AHEAD_BYTES, link);
-        match timeout(ATTEMPT_TIMEOUT, TlsConnector::from(config.clone()).connect(name, link)).await {
+        match timeout(
+            ATTEMPT_TIMEOUT,
+            TlsConnector::from(config.clone()).connect(name, link),
+        )
+        .await
+        {
             Ok(Ok(stream)) => Ok(Link::Tls(Box::new(stream))),
             // A reset or an end of file is the network's doing; anything else is what the handshake found.
             Ok(Err(error)) if error.kind() != io::ErrorKind::InvalidData => {
-                Err(DialError::Connect { host, source: Arc::new(error) })
+                Err(DialError::Connect {
+                    host,
+                    source: Arc::new(error),
+                })
             }
-            Ok(Err(error)) if is_untrusted(&error) => Err(DialError::Untrusted { host, port, source: Arc::new(error) }),
+            Ok(Err(error)) if is_untrusted(&error) => Err(DialError::Untrusted {
+                host,
+                port,
+                source: Arc::new(error),
+            }),
             Ok(Err(error)) if is_no_tls(&error) => Err(DialError::Plain { host, port }),
-            Ok(Err(error)) => Err(DialError::Tls { host, source: Arc::new(error) }),
-            Err(_) => Err(DialError::Connect { host, source: Arc::new(io::ErrorKind::TimedOut.into()) }),
+            Ok(Err(error)) => Err(DialError::Tls {
+                host,
+                source: Arc::new(error),
+            }),
+            Err(_) => Err(DialError::Connect {
+                host,
+                source: Arc::new(io::ErrorKind::TimedOut.into()),
+            }),
         }
     }
 }
@@ -106,29 +138,47 @@ impl RegistryTls {
 /// Whether what came was no TLS at all.
 fn is_no_tls(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    matches!(cause, Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)))
+    matches!(
+        cause,
+        Some(rustls::Error::InvalidMessage(
+            InvalidMessage::InvalidContentType
+        ))
+    )
 }
 
 /// What a certificate has to be for, to be one of `host`. There is none for some hosts, which are not worth a connection then.
 pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, DialError> {
     ServerName::try_from(host.to_owned()).map_err(|error| {
         let source = Arc::new(io::Error::new(io::ErrorKind::InvalidInput, error));
-        DialError::Tls { host: host.to_owned(), source }
+        DialError::Tls {
+            host: host.to_owned(),
+            source,
+        }
     })
 }
 
 /// Trusts these certificates, each of which may also be a server's own.
 fn trusting(trusted: [Arc<[CertificateDer<'static>]>; 2]) -> Result<Arc<ClientConfig>, SetupError> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(trusted.iter().flat_map(|certificates| certificates.iter().cloned()));
+    roots.add_parsable_certificates(
+        trusted
+            .iter()
+            .flat_map(|certificates| certificates.iter().cloned()),
+    );
     let usual = if roots.is_empty() {
-        tracing::warn!("this host has no trusted root certificates: only registries with a ca_file are reachable");
+        tracing::warn!(
+            "this host has no trusted root certificates: only registries with a ca_file are reachable"
+        );
         None
     } else {
         Some(WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build()?)
     };
     let algorithms = provider().signature_verification_algorithms;
-    config(Arc::new(Verifier { trusted, usual, algorithms }))
+    config(Arc::new(Verifier {
+        trusted,
+        usual,
+        algorithms,
+    }))
 }
 
 fn config(verifier: Arc<dyn ServerCertVerifier>) -> Result<Arc<ClientConfig>, SetupError> {

@@ -33,7 +33,11 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if !self.trusted.iter().any(|certificates| certificates.contains(shown)) {
+        if !self
+            .trusted
+            .iter()
+            .any(|certificates| certificates.contains(shown))
+        {
             let usual = self.usual.as_ref().ok_or(CertificateError::UnknownIssuer)?;
             return usual.verify_server_cert(shown, intermediates, name, ocsp, now);
         }
@@ -66,7 +70,8 @@ impl ServerCertVerifier for Verifier {
 }
 
 fn verify_dates(shown: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
-    let (_, certificate) = X509Certificate::from_der(shown).map_err(|_| CertificateError::BadEncoding)?;
+    let (_, certificate) =
+        X509Certificate::from_der(shown).map_err(|_| CertificateError::BadEncoding)?;
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < certificate.validity.not_before.timestamp() {
         return Err(CertificateError::NotValidYet.into());
@@ -81,6 +86,13 @@ fn verify_dates(shown: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> 
 /// is a CA itself.
 pub(super) fn is_untrusted(error: &io::Error) -> bool {
     use CertificateError::{BadSignature, Other, UnknownIssuer};
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<Error>());
-    matches!(cause, Some(Error::InvalidCertificate(UnknownIssuer | BadSignature | Other(_))))
+    let cause = error
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<Error>());
+    matches!(
+        cause,
+        Some(Error::InvalidCertificate(
+            UnknownIssuer | BadSignature | Other(_)
+        ))
+    )
 }

@@ -26,7 +26,9 @@ pub enum ProxyError {
     #[error("it cannot be reached")]
     Unreachable(#[source] Box<DialError>),
     /// It wants a user name and a password, or others.
-    #[error("it wants other credentials; they belong into its URL, as in http://USER:PASSWORD@HOST:PORT")]
+    #[error(
+        "it wants other credentials; they belong into its URL, as in http://USER:PASSWORD@HOST:PORT"
+    )]
     Credentials,
     /// It does not want to, or cannot, go there.
     #[error("it answered {0}")]
@@ -60,10 +62,19 @@ pub(super) async fn ask(
         }
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut answer = httparse::Response::new(&mut headers);
-        answer.parse(&head).ok()?.is_complete().then_some(answer.code?)
+        answer
+            .parse(&head)
+            .ok()?
+            .is_complete()
+            .then_some(answer.code?)
     };
-    let code = timeout(ANSWER_TIMEOUT, exchange).await.map_err(|_| ProxyError::Silent)?;
-    match code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(ProxyError::Malformed)? {
+    let code = timeout(ANSWER_TIMEOUT, exchange)
+        .await
+        .map_err(|_| ProxyError::Silent)?;
+    match code
+        .and_then(|code| StatusCode::from_u16(code).ok())
+        .ok_or(ProxyError::Malformed)?
+    {
         status if status.is_success() => Ok(()),
         StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(ProxyError::Credentials),
         status => Err(ProxyError::Answered(status)),

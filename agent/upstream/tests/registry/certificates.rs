@@ -17,7 +17,10 @@ impl Authority {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).unwrap().into();
-        Self { issuer: Issuer::new(params, key), certificate }
+        Self {
+            issuer: Issuer::new(params, key),
+            certificate,
+        }
     }
 
     pub(super) fn policy(&self) -> RegistryPolicy {
@@ -27,13 +30,19 @@ impl Authority {
     /// A server that the CA vouches for as `name`.
     pub(super) fn server(&self, name: &str) -> TlsAcceptor {
         let key = KeyPair::generate().unwrap();
-        let leaf = CertificateParams::new(vec![name.to_owned()]).unwrap().signed_by(&key, &self.issuer).unwrap();
+        let leaf = CertificateParams::new(vec![name.to_owned()])
+            .unwrap()
+            .signed_by(&key, &self.issuer)
+            .unwrap();
         acceptor(leaf.der(), &key)
     }
 }
 
 fn trusting(certificate: &CertificateDer<'static>) -> RegistryPolicy {
-    RegistryPolicy { authorities: vec![certificate.clone()], ..RegistryPolicy::default() }
+    RegistryPolicy {
+        authorities: vec![certificate.clone()],
+        ..RegistryPolicy::default()
+    }
 }
 
 fn acceptor(certificate: &CertificateDer<'static>, key: &KeyPair) -> TlsAcceptor {
@@ -42,24 +51,40 @@ fn acceptor(certificate: &CertificateDer<'static>, key: &KeyPair) -> TlsAcceptor
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(vec![certificate.clone()], key.serialize_der().try_into().unwrap())
+        .with_single_cert(
+            vec![certificate.clone()],
+            key.serialize_der().try_into().unwrap(),
+        )
         .unwrap();
     TlsAcceptor::from(Arc::new(config))
 }
 
 /// The first bytes of a blob, from an agent with these policies.
-pub(super) async fn fetch(policies: &[(&str, RegistryPolicy)], registry: &Origin) -> Result<Vec<u8>, OriginError> {
+pub(super) async fn fetch(
+    policies: &[(&str, RegistryPolicy)],
+    registry: &Origin,
+) -> Result<Vec<u8>, OriginError> {
     let (upstream, _) = upstream_with(policies);
-    read_all(upstream.fetch(&origin(&registry.url("/b"), &[]), 0..9, LENGTH).await?).await
+    read_all(
+        upstream
+            .fetch(&origin(&registry.url("/b"), &[]), 0..9, LENGTH)
+            .await?,
+    )
+    .await
 }
 
 pub(super) fn dial_error(error: &OriginError) -> &DialError {
-    let OriginError::Unreachable(UpstreamError::Dial(error)) = error else { panic!("{error}") };
+    let OriginError::Unreachable(UpstreamError::Dial(error)) = error else {
+        panic!("{error}")
+    };
     error
 }
 
 /// A certificate that is its own CA, as the registry's manual has people make it.
-fn self_signed(name: &str, change: impl FnOnce(&mut CertificateParams)) -> (rcgen::Certificate, KeyPair) {
+fn self_signed(
+    name: &str,
+    change: impl FnOnce(&mut CertificateParams),
+) -> (rcgen::Certificate, KeyPair) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -73,16 +98,28 @@ async fn a_certificate_of_the_ca_file_is_taken_as_the_servers_own_if_name_and_da
     for (name, change, taken) in [
         ("localhost", (|_| {}) as fn(&mut CertificateParams), true),
         ("other.example.org", |_| {}, false),
-        ("localhost", |params| params.not_after = rcgen::date_time_ymd(2001, 1, 1), false),
-        ("localhost", |params| params.not_before = rcgen::date_time_ymd(3001, 1, 1), false),
+        (
+            "localhost",
+            |params| params.not_after = rcgen::date_time_ymd(2001, 1, 1),
+            false,
+        ),
+        (
+            "localhost",
+            |params| params.not_before = rcgen::date_time_ymd(3001, 1, 1),
+            false,
+        ),
     ] {
         let (certificate, key) = self_signed(name, change);
         let with_file = trusting(certificate.der());
         let tls = acceptor(certificate.der(), &key);
-        let registry = Origin::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
+        let registry =
+            Origin::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
         match fetch(&[("localhost", with_file.clone())], &registry).await {
             Ok(bytes) => assert!(taken && bytes == BLOB[..9], "{name}"),
-            Err(error) => assert!(!taken && matches!(dial_error(&error), DialError::Tls { .. }), "{name}: {error}"),
+            Err(error) => assert!(
+                !taken && matches!(dial_error(&error), DialError::Tls { .. }),
+                "{name}: {error}"
+            ),
         }
         // One with the same name and another key is a stranger's.
         let (stranger, key) = self_signed(name, change);
@@ -95,18 +132,32 @@ async fn a_certificate_of_the_ca_file_is_taken_as_the_servers_own_if_name_and_da
     let (certificate, key) = self_signed("localhost", |_| {});
     let tls = acceptor(certificate.der(), &key);
     let registry = Origin::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
-    let error = fetch(&[("localhost", RegistryPolicy::default())], &registry).await.unwrap_err();
-    assert!(matches!(dial_error(&error), DialError::Untrusted { .. }), "{error}");
+    let error = fetch(&[("localhost", RegistryPolicy::default())], &registry)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(dial_error(&error), DialError::Untrusted { .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn a_registrys_ca_counts_for_the_storage_that_it_redirects_to_and_for_nobody_else() {
     let (ca, other) = (Authority::new(), Authority::new());
-    let storage = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), |seen| serve(seen, BLOB, &[])).await;
+    let storage = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), |seen| {
+        serve(seen, BLOB, &[])
+    })
+    .await;
     let to = storage.url("/bucket/b?signature=1");
     let (first, second) = (to.clone(), to.clone());
-    let registry = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), move |_| redirect(&first)).await;
-    let stranger = Origin::start_at("127.0.0.1:0", Some(other.server("localhost")), move |_| redirect(&second)).await;
+    let registry = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), move |_| {
+        redirect(&first)
+    })
+    .await;
+    let stranger = Origin::start_at("127.0.0.1:0", Some(other.server("localhost")), move |_| {
+        redirect(&second)
+    })
+    .await;
     let at = |origin: &Origin| format!("localhost:{}", origin.address.port());
     let (registrys, strangers, storages) = (at(&registry), at(&stranger), at(&storage));
     let (upstream, _) = upstream_with(&[
@@ -115,12 +166,16 @@ async fn a_registrys_ca_counts_for_the_storage_that_it_redirects_to_and_for_nobo
         // May be on loopback, and that is all that is known of it.
         (&storages, RegistryPolicy::default()),
     ]);
-    let fetch = async |url: &str| read_all(upstream.fetch(&origin(url, &[]), 0..9, LENGTH).await?).await;
+    let fetch =
+        async |url: &str| read_all(upstream.fetch(&origin(url, &[]), 0..9, LENGTH).await?).await;
     assert_eq!(fetch(&registry.url("/b")).await.unwrap(), &BLOB[..9]);
     // The connection that was opened for the registry is there, and nobody else's.
     for url in [&stranger.url("/b"), &to] {
         let error = fetch(url).await.unwrap_err();
-        assert!(matches!(dial_error(&error), DialError::Untrusted { .. }), "{url}: {error}");
+        assert!(
+            matches!(dial_error(&error), DialError::Untrusted { .. }),
+            "{url}: {error}"
+        );
     }
     assert_eq!(storage.seen().len(), 1);
 }

@@ -57,18 +57,29 @@ async fn parts_are_fetched_with_the_clients_own_headers_and_counted() {
     let from = origin(&registry.url("/v2/a/blobs/b?x=1"), SECRETS);
     for range in [0..LENGTH, 0..1, 5..20, LENGTH - 1..LENGTH] {
         let body = upstream.fetch(&from, range.clone(), LENGTH).await.unwrap();
-        assert_eq!(read_all(body).await.unwrap(), &BLOB[range.start as usize..range.end as usize]);
+        assert_eq!(
+            read_all(body).await.unwrap(),
+            &BLOB[range.start as usize..range.end as usize]
+        );
     }
     assert_eq!(metrics.registry_requests.get(), 4);
     assert_eq!(metrics.registry_bytes.get(), LENGTH + 1 + 15 + 1);
     let seen = &registry.seen()[2];
-    assert_eq!((seen.path.as_str(), seen.header("range")), ("/v2/a/blobs/b?x=1", Some("bytes=5-19")));
+    assert_eq!(
+        (seen.path.as_str(), seen.header("range")),
+        ("/v2/a/blobs/b?x=1", Some("bytes=5-19"))
+    );
     assert_eq!(seen.header("authorization"), Some("Bearer s3cret"));
     assert_eq!(seen.header("cookie"), Some("session=s3cret"));
     assert_eq!(seen.header("x-registry-key"), Some("s3cret"));
     assert_eq!(seen.header("user-agent"), Some("docker/28"));
     assert_eq!(seen.header("accept-encoding"), Some("identity"));
-    for gone in ["proxy-authorization", "if-none-match", "x-hop", "connection"] {
+    for gone in [
+        "proxy-authorization",
+        "if-none-match",
+        "x-hop",
+        "connection",
+    ] {
         assert_eq!(seen.header(gone), None, "{gone}");
     }
     // What was read to its end leaves a connection that is used again.
@@ -89,7 +100,14 @@ async fn credentials_stay_at_the_origin_and_are_not_given_back() {
     })
     .await;
     let (upstream, metrics) = upstream();
-    let body = upstream.fetch(&origin(&registry.url("/v2/a/blobs/b"), SECRETS), 2..9, LENGTH).await.unwrap();
+    let body = upstream
+        .fetch(
+            &origin(&registry.url("/v2/a/blobs/b"), SECRETS),
+            2..9,
+            LENGTH,
+        )
+        .await
+        .unwrap();
     assert_eq!(read_all(body).await.unwrap(), &BLOB[2..9]);
     assert_eq!(metrics.registry_requests.get(), 4);
     for seen in registry.seen() {
@@ -114,10 +132,20 @@ async fn credentials_do_not_come_back_with_a_redirect_to_the_first_origin() {
     let cdn = Origin::start(move |_| redirect(&home)).await;
     next.set(cdn.url("/signed")).unwrap();
     let (upstream, _) = upstream();
-    let body = upstream.fetch(&origin(&registry.url("/v2/a/blobs/b"), SECRETS), 0..9, LENGTH).await.unwrap();
+    let body = upstream
+        .fetch(
+            &origin(&registry.url("/v2/a/blobs/b"), SECRETS),
+            0..9,
+            LENGTH,
+        )
+        .await
+        .unwrap();
     assert_eq!(read_all(body).await.unwrap(), &BLOB[..9]);
     let seen = registry.seen();
-    assert_eq!((seen.len(), seen[0].header("authorization")), (2, Some("Bearer s3cret")));
+    assert_eq!(
+        (seen.len(), seen[0].header("authorization")),
+        (2, Some("Bearer s3cret"))
+    );
     assert!(!format!("{:?}", seen[1]).contains("s3cret"));
 }
 
@@ -126,18 +154,34 @@ async fn credentials_do_not_come_back_with_a_redirect_to_the_first_origin() {
 async fn redirects_pass_the_dial_filter_and_end() {
     let trap = Origin::start_at("127.0.0.2:0", None, |seen| serve(seen, BLOB, &[])).await;
     let (upstream, _) = upstream();
-    for target in ["http://169.254.169.254/latest/meta-data", "http://[fd00:ec2::254]/", &trap.url("/")] {
+    for target in [
+        "http://169.254.169.254/latest/meta-data",
+        "http://[fd00:ec2::254]/",
+        &trap.url("/"),
+    ] {
         let to = target.to_owned();
         let registry = Origin::start(move |_| redirect(&to)).await;
-        let error = upstream.fetch(&origin(&registry.url("/b"), SECRETS), 0..9, LENGTH).await.unwrap_err();
-        assert!(matches!(&error, OriginError::Unreachable(cause) if cause.is_refused()), "{target}: {error}");
+        let error = upstream
+            .fetch(&origin(&registry.url("/b"), SECRETS), 0..9, LENGTH)
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(&error, OriginError::Unreachable(cause) if cause.is_refused()),
+            "{target}: {error}"
+        );
     }
     assert_eq!(trap.connections(), 0);
 
     for (location, requests) in [("/b", 6), ("ftp://x/", 1), ("http://u:p@127.0.0.1/", 1)] {
         let registry = Origin::start(move |_| redirect(location)).await;
-        let error = upstream.fetch(&origin(&registry.url("/b"), &[]), 0..9, LENGTH).await.unwrap_err();
-        assert!(matches!(error, OriginError::Broken(_)), "{location}: {error}");
+        let error = upstream
+            .fetch(&origin(&registry.url("/b"), &[]), 0..9, LENGTH)
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(error, OriginError::Broken(_)),
+            "{location}: {error}"
+        );
         assert_eq!(registry.seen().len(), requests, "{location}");
     }
 }
@@ -145,19 +189,35 @@ async fn redirects_pass_the_dial_filter_and_end() {
 #[tokio::test]
 async fn an_expired_target_is_renewed_once() {
     for (lifetimes, works) in [(1, true), (2, false)] {
-        let cdn = Origin::start(move |seen| match seen.path.strip_prefix('/').unwrap().parse::<usize>().unwrap() {
-            attempt if attempt < lifetimes => Reply::Say(reply(403, &[], b"<Error>expired</Error>")),
-            _ => serve(seen, BLOB, &[]),
+        let cdn = Origin::start(move |seen| {
+            match seen
+                .path
+                .strip_prefix('/')
+                .unwrap()
+                .parse::<usize>()
+                .unwrap()
+            {
+                attempt if attempt < lifetimes => {
+                    Reply::Say(reply(403, &[], b"<Error>expired</Error>"))
+                }
+                _ => serve(seen, BLOB, &[]),
+            }
         })
         .await;
         let base = cdn.url("/");
         let count = std::sync::atomic::AtomicUsize::new(0);
         let registry = Origin::start(move |_| {
-            redirect(&format!("{base}{}", count.fetch_add(1, std::sync::atomic::Ordering::SeqCst)))
+            redirect(&format!(
+                "{base}{}",
+                count.fetch_add(1, std::sync::atomic::Ordering::SeqCst)
+            ))
         })
         .await;
         let (upstream, _) = upstream();
-        match upstream.fetch(&origin(&registry.url("/b"), &[]), 0..9, LENGTH).await {
+        match upstream
+            .fetch(&origin(&registry.url("/b"), &[]), 0..9, LENGTH)
+            .await
+        {
             Ok(body) => assert_eq!((works, read_all(body).await.unwrap().len()), (true, 9)),
             Err(OriginError::Refused { by_registry, .. }) => assert!(!works && !by_registry),
             Err(error) => panic!("{error}"),
@@ -173,7 +233,10 @@ async fn a_request_is_passed_on_and_its_answer_back() {
         _ => Reply::Say(reply(
             401,
             &[
-                ("www-authenticate", "Bearer realm=\"https://auth.example.org/token\""),
+                (
+                    "www-authenticate",
+                    "Bearer realm=\"https://auth.example.org/token\"",
+                ),
                 ("connection", "keep-alive, x-hop"),
                 ("x-hop", "1"),
                 ("proxy-authenticate", "Basic"),
@@ -188,29 +251,49 @@ async fn a_request_is_passed_on_and_its_answer_back() {
     let mut request = Request::new(ProxyBody::empty());
     *request.uri_mut() = registry.url("/v2/?a=b%2Fc").parse().unwrap();
     *request.headers_mut() = origin("http://x/", SECRETS).headers;
-    request.headers_mut().insert("host", "elsewhere.example.org".parse().unwrap());
+    request
+        .headers_mut()
+        .insert("host", "elsewhere.example.org".parse().unwrap());
     let answer = upstream.send(request).await.unwrap();
     assert_eq!(answer.status(), StatusCode::UNAUTHORIZED);
-    assert_eq!(answer.headers()["www-authenticate"], "Bearer realm=\"https://auth.example.org/token\"");
+    assert_eq!(
+        answer.headers()["www-authenticate"],
+        "Bearer realm=\"https://auth.example.org/token\""
+    );
     assert_eq!(answer.headers()["set-cookie"], "a=b");
     for gone in ["connection", "x-hop", "proxy-authenticate", "keep-alive"] {
         assert!(!answer.headers().contains_key(gone), "{gone}");
     }
-    assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "{\"errors\":[]}");
+    assert_eq!(
+        answer.into_body().collect().await.unwrap().to_bytes(),
+        "{\"errors\":[]}"
+    );
     let seen = registry.seen().remove(0);
     assert_eq!(seen.path, "/v2/?a=b%2Fc");
     // The host is the URL's, whatever a header says; conditions and ranges are the client's.
-    assert_eq!(seen.header("host"), Some(registry.address.to_string().as_str()));
-    assert_eq!((seen.header("range"), seen.header("if-none-match")), (Some("bytes=3-"), Some("\"e\"")));
+    assert_eq!(
+        seen.header("host"),
+        Some(registry.address.to_string().as_str())
+    );
+    assert_eq!(
+        (seen.header("range"), seen.header("if-none-match")),
+        (Some("bytes=3-"), Some("\"e\""))
+    );
     assert_eq!(seen.header("accept-encoding"), Some("gzip"));
-    assert_eq!((seen.header("proxy-authorization"), seen.header("x-hop")), (None, None));
+    assert_eq!(
+        (seen.header("proxy-authorization"), seen.header("x-hop")),
+        (None, None)
+    );
 
     let mut request = Request::new(ProxyBody::new(Full::new(Bytes::from_static(BLOB))));
     *request.method_mut() = Method::PUT;
     *request.uri_mut() = registry.url("/v2/a/blobs/uploads/1").parse().unwrap();
     let answer = upstream.send(request).await.unwrap();
     // A redirect or a location is the client's business.
-    assert_eq!((answer.status(), &answer.headers()["location"]), (StatusCode::CREATED, &"/done".parse().unwrap()));
+    assert_eq!(
+        (answer.status(), &answer.headers()["location"]),
+        (StatusCode::CREATED, &"/done".parse().unwrap())
+    );
     assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), BLOB);
 }
 
@@ -243,11 +326,23 @@ async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
         upstream.send(request)
     };
     let minutes = |waited: Duration| (waited.as_secs() + 30) / 60;
-    assert_eq!(minutes(patience(&registry, upstream.fetch(&from, 0..9, LENGTH)).await), 10);
-    assert_eq!(minutes(patience(&registry, pass("/v2/a/blobs/b")).await), 10);
+    assert_eq!(
+        minutes(patience(&registry, upstream.fetch(&from, 0..9, LENGTH)).await),
+        10
+    );
+    assert_eq!(
+        minutes(patience(&registry, pass("/v2/a/blobs/b")).await),
+        10
+    );
     // What the registry has at hand.
-    assert_eq!(minutes(patience(&registry, upstream.follow(&Method::HEAD, &from, None)).await), 1);
-    assert_eq!(minutes(patience(&registry, pass("/v2/a/manifests/1")).await), 1);
+    assert_eq!(
+        minutes(patience(&registry, upstream.follow(&Method::HEAD, &from, None)).await),
+        1
+    );
+    assert_eq!(
+        minutes(patience(&registry, pass("/v2/a/manifests/1")).await),
+        1
+    );
 }
 
 // S29
@@ -256,14 +351,24 @@ async fn connections_are_not_shared_between_credentials() {
     let registry = Origin::start(|seen| serve(seen, BLOB, &[])).await;
     let (upstream, _) = upstream();
     for who in ["a", "b", "a", "b", ""] {
-        let headers: &[(&str, &str)] = if who.is_empty() { &[] } else { &[("authorization", who)] };
-        let body = upstream.fetch(&origin(&registry.url("/b"), headers), 0..9, LENGTH).await.unwrap();
+        let headers: &[(&str, &str)] = if who.is_empty() {
+            &[]
+        } else {
+            &[("authorization", who)]
+        };
+        let body = upstream
+            .fetch(&origin(&registry.url("/b"), headers), 0..9, LENGTH)
+            .await
+            .unwrap();
         read_all(body).await.unwrap();
     }
     let mut by_connection = std::collections::BTreeMap::new();
     for seen in registry.seen() {
         let who = seen.header("authorization").map(str::to_owned);
-        assert_eq!(*by_connection.entry(seen.connection).or_insert(who.clone()), who);
+        assert_eq!(
+            *by_connection.entry(seen.connection).or_insert(who.clone()),
+            who
+        );
     }
     assert_eq!(by_connection.len(), 3);
 }
@@ -298,7 +403,10 @@ async fn a_connection_that_was_closed_while_idle_costs_no_error() {
     .await;
     let (upstream, _) = upstream();
     for path in ["/first", "/second"] {
-        let body = upstream.fetch(&origin(&registry.url(path), &[]), 0..9, LENGTH).await.unwrap();
+        let body = upstream
+            .fetch(&origin(&registry.url(path), &[]), 0..9, LENGTH)
+            .await
+            .unwrap();
         assert_eq!(read_all(body).await.unwrap(), &BLOB[..9]);
     }
     assert_eq!(registry.connections(), 2);
@@ -308,18 +416,43 @@ async fn a_connection_that_was_closed_while_idle_costs_no_error() {
 #[tokio::test]
 async fn a_private_ca_is_trusted_where_it_is_configured_and_nowhere_else() {
     let ca = Authority::new();
-    let right = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), |seen| serve(seen, BLOB, &[])).await;
-    let wrong =
-        Origin::start_at("127.0.0.1:0", Some(ca.server("other.example.org")), |seen| serve(seen, BLOB, &[])).await;
+    let right = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), |seen| {
+        serve(seen, BLOB, &[])
+    })
+    .await;
+    let wrong = Origin::start_at(
+        "127.0.0.1:0",
+        Some(ca.server("other.example.org")),
+        |seen| serve(seen, BLOB, &[]),
+    )
+    .await;
 
-    assert_eq!(fetch(&[("localhost", ca.policy())], &right).await.unwrap(), &BLOB[..9]);
-    let elsewhere = [("localhost", RegistryPolicy::default()), ("registry.example.org", ca.policy())];
+    assert_eq!(
+        fetch(&[("localhost", ca.policy())], &right).await.unwrap(),
+        &BLOB[..9]
+    );
+    let elsewhere = [
+        ("localhost", RegistryPolicy::default()),
+        ("registry.example.org", ca.policy()),
+    ];
     let error = fetch(&elsewhere, &right).await.unwrap_err();
-    assert!(matches!(dial_error(&error), DialError::Untrusted { .. }) && !error.is_down(), "{error}");
+    assert!(
+        matches!(dial_error(&error), DialError::Untrusted { .. }) && !error.is_down(),
+        "{error}"
+    );
     let key = format!("registries.\"localhost:{}\".ca_file", right.address.port());
-    assert!(dial_error(&error).to_string().contains(&key), "{}", dial_error(&error));
-    let error = fetch(&[("localhost", ca.policy())], &wrong).await.unwrap_err();
-    assert!(matches!(dial_error(&error), DialError::Tls { .. }) && !error.is_down(), "{error}");
+    assert!(
+        dial_error(&error).to_string().contains(&key),
+        "{}",
+        dial_error(&error)
+    );
+    let error = fetch(&[("localhost", ca.policy())], &wrong)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(dial_error(&error), DialError::Tls { .. }) && !error.is_down(),
+        "{error}"
+    );
     assert!(wrong.seen().is_empty());
 }
 
@@ -329,27 +462,59 @@ async fn storage_may_be_without_tls() {
     let ca = Authority::new();
     let storage = Origin::start(|seen| serve(seen, BLOB, &[])).await;
     let to = storage.url("/b");
-    let registry = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), move |_| redirect(&to)).await;
-    let (upstream, _) = upstream_with(&[("localhost", ca.policy()), ("127.0.0.1", RegistryPolicy::default())]);
-    let from = origin(&format!("https://localhost:{}/b", registry.address.port()), SECRETS);
-    assert_eq!(read_all(upstream.fetch(&from, 0..9, LENGTH).await.unwrap()).await.unwrap(), &BLOB[..9]);
-    assert_eq!(registry.seen()[0].header("authorization"), Some("Bearer s3cret"));
+    let registry = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), move |_| {
+        redirect(&to)
+    })
+    .await;
+    let (upstream, _) = upstream_with(&[
+        ("localhost", ca.policy()),
+        ("127.0.0.1", RegistryPolicy::default()),
+    ]);
+    let from = origin(
+        &format!("https://localhost:{}/b", registry.address.port()),
+        SECRETS,
+    );
+    assert_eq!(
+        read_all(upstream.fetch(&from, 0..9, LENGTH).await.unwrap())
+            .await
+            .unwrap(),
+        &BLOB[..9]
+    );
+    assert_eq!(
+        registry.seen()[0].header("authorization"),
+        Some("Bearer s3cret")
+    );
     assert!(!format!("{:?}", storage.seen()).contains("s3cret"));
     // Whoever is on the way could change a file that has no digest.
-    let file = BlobOrigin { version: Some(FileVersion::Tag("\"e\"".parse().unwrap())), ..from };
+    let file = BlobOrigin {
+        version: Some(FileVersion::Tag("\"e\"".parse().unwrap())),
+        ..from
+    };
     let error = upstream.fetch(&file, 0..9, LENGTH).await.unwrap_err();
-    assert!(matches!(error, OriginError::Unprotected) && storage.seen().len() == 1, "{error}");
+    assert!(
+        matches!(error, OriginError::Unprotected) && storage.seen().len() == 1,
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn an_insecure_registry_is_asked_over_plain_http_under_any_scheme() {
     let registry = Origin::start(|seen| serve(seen, BLOB, &[])).await;
-    let policy = RegistryPolicy { insecure_http: true, ..RegistryPolicy::default() };
+    let policy = RegistryPolicy {
+        insecure_http: true,
+        ..RegistryPolicy::default()
+    };
     let (upstream, _) = upstream_with(&[(&registry.address.to_string(), policy)]);
     let url = format!("https://{}/b", registry.address);
-    let body = upstream.fetch(&origin(&url, &[]), 0..9, LENGTH).await.unwrap();
+    let body = upstream
+        .fetch(&origin(&url, &[]), 0..9, LENGTH)
+        .await
+        .unwrap();
     assert_eq!(read_all(body).await.unwrap(), &BLOB[..9]);
-    assert_eq!(upstream.origin_of(&url.parse().unwrap()).unwrap(), format!("http://{}", registry.address));
+    assert_eq!(
+        upstream.origin_of(&url.parse().unwrap()).unwrap(),
+        format!("http://{}", registry.address)
+    );
 }
 
 /// A hub of models counts its requests. Whether somebody may have a file is asked of it all the same.
@@ -368,10 +533,19 @@ async fn a_source_that_redirects_is_asked_once_for_many_parts_until_its_storage_
     let from = origin(&source.url("/b"), SECRETS);
     for (asked, refused) in [(1, false), (1, false), (2, true), (2, false)] {
         refuses.store(refused, Ordering::SeqCst);
-        assert_eq!(read_all(upstream.fetch(&from, 0..9, LENGTH).await.unwrap()).await.unwrap(), &BLOB[..9]);
+        assert_eq!(
+            read_all(upstream.fetch(&from, 0..9, LENGTH).await.unwrap())
+                .await
+                .unwrap(),
+            &BLOB[..9]
+        );
         assert_eq!(source.seen().len(), asked);
     }
     upstream.part(&from, &(0..1)).await.unwrap();
-    assert_eq!(source.seen().len(), 3, "what a client may have is the source's to say");
+    assert_eq!(
+        source.seen().len(),
+        3,
+        "what a client may have is the source's to say"
+    );
     assert!(!format!("{:?}", storage.seen()).contains("s3cret"));
 }

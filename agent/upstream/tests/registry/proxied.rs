@@ -10,9 +10,18 @@ const REGISTRY: &str = "registry.example.org";
 
 /// What `HTTPS_PROXY`, `http_proxy` and `NO_PROXY` mean to an agent that listens on port 65001.
 fn behind(https: &str, http: &str, exceptions: &str) -> Proxies {
-    let variables = [("HTTPS_PROXY", https), ("http_proxy", http), ("NO_PROXY", exceptions)];
+    let variables = [
+        ("HTTPS_PROXY", https),
+        ("http_proxy", http),
+        ("NO_PROXY", exceptions),
+    ];
     Proxies::read(
-        |name| variables.iter().find(|(own, _)| *own == name).map(|(_, value)| (*value).to_owned()),
+        |name| {
+            variables
+                .iter()
+                .find(|(own, _)| *own == name)
+                .map(|(_, value)| (*value).to_owned())
+        },
         &["[::]:65001".parse().unwrap()],
     )
 }
@@ -22,15 +31,26 @@ async fn fetch(upstream: &Upstream, url: &str) -> Result<Vec<u8>, OriginError> {
 }
 
 fn asked(proxy: &Origin) -> Vec<String> {
-    proxy.seen().iter().map(|seen| format!("{} {}", seen.method, seen.path)).collect()
+    proxy
+        .seen()
+        .iter()
+        .map(|seen| format!("{} {}", seen.method, seen.path))
+        .collect()
 }
 
 #[tokio::test]
 async fn registries_and_their_storage_are_reached_through_the_proxy() {
     let ca = Authority::new();
-    let storage =
-        Origin::start_at("127.0.0.1:0", Some(ca.server("minio.example.org")), |seen| serve(seen, BLOB, &[])).await;
-    let registry = Origin::start_at("127.0.0.1:0", Some(ca.server(REGISTRY)), |seen| match seen.path.as_str() {
+    let storage = Origin::start_at(
+        "127.0.0.1:0",
+        Some(ca.server("minio.example.org")),
+        |seen| serve(seen, BLOB, &[]),
+    )
+    .await;
+    let registry = Origin::start_at("127.0.0.1:0", Some(ca.server(REGISTRY)), |seen| match seen
+        .path
+        .as_str()
+    {
         "/far" => redirect("https://minio.example.org:9000/b"),
         _ => serve(seen, BLOB, &[]),
     })
@@ -45,16 +65,40 @@ async fn registries_and_their_storage_are_reached_through_the_proxy() {
     let secure = Origin::start_at("127.0.0.1:0", Some(ca.server("localhost")), handler).await;
     for (proxy, url) in [
         (&plain, format!("http://user:p%40ss@{}", plain.address)),
-        (&secure, format!("https://user:p%40ss@localhost:{}", secure.address.port())),
+        (
+            &secure,
+            format!("https://user:p%40ss@localhost:{}", secure.address.port()),
+        ),
     ] {
-        let (upstream, _) =
-            upstream_through(behind(&url, "", ""), &[(REGISTRY, ca.policy()), ("localhost", ca.policy())]);
-        assert_eq!(fetch(&upstream, "https://registry.example.org/near").await.unwrap(), &BLOB[..9]);
-        assert_eq!(fetch(&upstream, "https://registry.example.org/far").await.unwrap(), &BLOB[..9]);
-        assert_eq!(asked(proxy), ["CONNECT registry.example.org:443", "CONNECT minio.example.org:9000"]);
+        let (upstream, _) = upstream_through(
+            behind(&url, "", ""),
+            &[(REGISTRY, ca.policy()), ("localhost", ca.policy())],
+        );
+        assert_eq!(
+            fetch(&upstream, "https://registry.example.org/near")
+                .await
+                .unwrap(),
+            &BLOB[..9]
+        );
+        assert_eq!(
+            fetch(&upstream, "https://registry.example.org/far")
+                .await
+                .unwrap(),
+            &BLOB[..9]
+        );
+        assert_eq!(
+            asked(proxy),
+            [
+                "CONNECT registry.example.org:443",
+                "CONNECT minio.example.org:9000"
+            ]
+        );
         for seen in proxy.seen() {
             // Its own credentials, and nobody else's.
-            assert_eq!(seen.header("proxy-authorization"), Some("Basic dXNlcjpwQHNz"));
+            assert_eq!(
+                seen.header("proxy-authorization"),
+                Some("Basic dXNlcjpwQHNz")
+            );
             assert!(!format!("{seen:?}").contains("s3cret"), "{seen:?}");
         }
     }
@@ -67,12 +111,23 @@ async fn registries_and_their_storage_are_reached_through_the_proxy() {
 async fn plain_http_is_asked_of_the_proxy_itself() {
     let proxy = Origin::start(|seen| serve(seen, BLOB, &[])).await;
     let url = format!("http://user:pass@{}", proxy.address);
-    let policy = RegistryPolicy { insecure_http: true, ..RegistryPolicy::default() };
+    let policy = RegistryPolicy {
+        insecure_http: true,
+        ..RegistryPolicy::default()
+    };
     let (upstream, _) = upstream_through(behind("", &url, ""), &[(REGISTRY, policy)]);
-    assert_eq!(fetch(&upstream, "https://registry.example.org:5000/b").await.unwrap(), &BLOB[..9]);
+    assert_eq!(
+        fetch(&upstream, "https://registry.example.org:5000/b")
+            .await
+            .unwrap(),
+        &BLOB[..9]
+    );
     assert_eq!(asked(&proxy), ["GET http://registry.example.org:5000/b"]);
     let seen = proxy.seen().remove(0);
-    assert_eq!(seen.header("proxy-authorization"), Some("Basic dXNlcjpwYXNz"));
+    assert_eq!(
+        seen.header("proxy-authorization"),
+        Some("Basic dXNlcjpwYXNz")
+    );
     assert_eq!(seen.header("host"), Some("registry.example.org:5000"));
 }
 
@@ -83,7 +138,10 @@ async fn blind_tunnels_lead_through_the_proxy_and_lose_nothing() {
     let ca = Authority::new();
     for tls in [None, Some(ca.server("localhost"))] {
         let proxy = Origin::start_at("127.0.0.1:0", tls, move |_| Reply::Tunnel(address)).await;
-        let (upstream, _) = upstream_through(behind(&proxy.url(""), "", ""), &[("localhost", ca.policy())]);
+        let (upstream, _) = upstream_through(
+            behind(&proxy.url(""), "", ""),
+            &[("localhost", ca.policy())],
+        );
         greet(&upstream, &far).await;
         assert_eq!(asked(&proxy), ["CONNECT any.example.org:5001"]);
     }
@@ -106,7 +164,10 @@ async fn greet(upstream: &Upstream, far: &tokio::net::TcpListener) {
         far.read_exact(&mut heard).await.unwrap();
         heard
     };
-    assert_eq!(futures_util::future::join(near, far).await, (*b"hello", *b"hello"));
+    assert_eq!(
+        futures_util::future::join(near, far).await,
+        (*b"hello", *b"hello")
+    );
 }
 
 // S2
@@ -114,16 +175,30 @@ async fn greet(upstream: &Upstream, far: &tokio::net::TcpListener) {
 async fn what_the_agent_does_not_connect_to_is_not_asked_of_a_proxy_either() {
     let proxy = Origin::start(|seen| panic!("{seen:?}")).await;
     let here = Origin::start(|seen| serve(seen, BLOB, &[])).await;
-    let (upstream, _) = upstream_through(behind(&proxy.url(""), &proxy.url(""), ""), &[("127.0.0.1", <_>::default())]);
-    for host in
-        ["169.254.169.254", "metadata.google.internal", "[fd00:ec2::254]", "169.254.1.1", "0xa9fea9fe", "localhost"]
-    {
+    let (upstream, _) = upstream_through(
+        behind(&proxy.url(""), &proxy.url(""), ""),
+        &[("127.0.0.1", <_>::default())],
+    );
+    for host in [
+        "169.254.169.254",
+        "metadata.google.internal",
+        "[fd00:ec2::254]",
+        "169.254.1.1",
+        "0xa9fea9fe",
+        "localhost",
+    ] {
         for url in [format!("http://{host}/b"), format!("https://{host}/b")] {
             let error = fetch(&upstream, &url).await.unwrap_err();
-            assert!(matches!(&error, OriginError::Unreachable(cause) if cause.is_refused()), "{url}: {error}");
+            assert!(
+                matches!(&error, OriginError::Unreachable(cause) if cause.is_refused()),
+                "{url}: {error}"
+            );
         }
         let host = host.trim_matches(['[', ']']);
-        assert!(upstream.dial(host, 443).await.unwrap_err().is_refused(), "{host}");
+        assert!(
+            upstream.dial(host, 443).await.unwrap_err().is_refused(),
+            "{host}"
+        );
     }
     // A registry on this machine is on this machine.
     assert_eq!(fetch(&upstream, &here.url("/b")).await.unwrap(), &BLOB[..9]);
@@ -136,7 +211,10 @@ async fn a_proxy_that_does_not_help_is_named_with_the_reason() {
     closed.stop().await;
     for (answer, reason) in [
         (reply(403, &[], b"no"), "403"),
-        (reply(407, &[("proxy-authenticate", "Basic")], b""), "USER:PASSWORD"),
+        (
+            reply(407, &[("proxy-authenticate", "Basic")], b""),
+            "USER:PASSWORD",
+        ),
         (reply(503, &[], b""), "503"),
         (b"SSH-2.0-x\r\n\r\n".to_vec(), "no answer that is HTTP"),
         (Vec::new(), "no answer that is HTTP"),
@@ -148,10 +226,20 @@ async fn a_proxy_that_does_not_help_is_named_with_the_reason() {
 
     async fn check(proxy: &Origin, reason: &str) {
         let (upstream, _) = upstream_through(behind(&proxy.url(""), "", ""), &[]);
-        let error = fetch(&upstream, "https://registry.example.org/b").await.unwrap_err();
+        let error = fetch(&upstream, "https://registry.example.org/b")
+            .await
+            .unwrap_err();
         assert!(error.is_down(), "{error}");
-        let DialError::Proxy { reason: said, .. } = dial_error(&error) else { panic!("{error}") };
+        let DialError::Proxy { reason: said, .. } = dial_error(&error) else {
+            panic!("{error}")
+        };
         assert!(said.to_string().contains(reason), "{said}");
-        assert!(dial_error(&error).to_string().contains(&proxy.address.to_string()), "{}", dial_error(&error));
+        assert!(
+            dial_error(&error)
+                .to_string()
+                .contains(&proxy.address.to_string()),
+            "{}",
+            dial_error(&error)
+        );
     }
 }

@@ -8,7 +8,12 @@ use super::*;
 async fn fetched(reply: Vec<u8>) -> Result<Vec<u8>, OriginError> {
     let registry = Origin::start(move |_| Reply::Close(reply.clone())).await;
     let (upstream, _) = upstream();
-    read_all(upstream.fetch(&origin(&registry.url("/b"), &[]), 5..10, LENGTH).await?).await
+    read_all(
+        upstream
+            .fetch(&origin(&registry.url("/b"), &[]), 5..10, LENGTH)
+            .await?,
+    )
+    .await
 }
 
 const RANGE: (&str, &str) = ("content-range", "bytes 5-9/36");
@@ -30,46 +35,94 @@ async fn a_reply_that_is_something_else_is_told_apart() {
     const BROKEN: &str = "the registry's reply is wrong";
     const NO_RANGE: &str = "the registry does not serve ranges";
     for (wrong, meaning) in [
-        (reply(206, &[("content-range", "bytes 5-9/*")], b"56789"), BROKEN),
-        (reply(206, &[("content-type", "multipart/byteranges; boundary=x")], b"56789"), BROKEN),
+        (
+            reply(206, &[("content-range", "bytes 5-9/*")], b"56789"),
+            BROKEN,
+        ),
+        (
+            reply(
+                206,
+                &[("content-type", "multipart/byteranges; boundary=x")],
+                b"56789",
+            ),
+            BROKEN,
+        ),
         (reply(206, &[RANGE, RANGE], b"56789"), BROKEN),
-        (reply(206, &[RANGE, ("content-length", "6")], b"567890"), BROKEN),
-        (reply(206, &[RANGE, CHUNKED], b"4\r\n5678\r\n0\r\n\r\n"), BROKEN),
-        (reply(206, &[RANGE, CHUNKED], b"6\r\n567890\r\n0\r\n\r\n"), BROKEN),
+        (
+            reply(206, &[RANGE, ("content-length", "6")], b"567890"),
+            BROKEN,
+        ),
+        (
+            reply(206, &[RANGE, CHUNKED], b"4\r\n5678\r\n0\r\n\r\n"),
+            BROKEN,
+        ),
+        (
+            reply(206, &[RANGE, CHUNKED], b"6\r\n567890\r\n0\r\n\r\n"),
+            BROKEN,
+        ),
         (reply(204, &[], b""), BROKEN),
         (reply(304, &[], b""), BROKEN),
         (reply(300, &[], b""), BROKEN),
         (reply(302, &[], b""), BROKEN),
         (reply(416, &[("content-range", "bytes */3")], b""), NO_RANGE),
-        (reply(206, &[("content-range", "bytes 4-8/36")], b"45678"), NO_RANGE),
-        (reply(206, &[("content-range", "bytes 5-8/36")], b"5678"), NO_RANGE),
-        (reply(206, &[RANGE, ("content-encoding", "gzip")], b"56789"), NO_RANGE),
+        (
+            reply(206, &[("content-range", "bytes 4-8/36")], b"45678"),
+            NO_RANGE,
+        ),
+        (
+            reply(206, &[("content-range", "bytes 5-8/36")], b"5678"),
+            NO_RANGE,
+        ),
+        (
+            reply(206, &[RANGE, ("content-encoding", "gzip")], b"56789"),
+            NO_RANGE,
+        ),
         (reply(200, &[], BLOB), NO_RANGE),
-        (reply(206, &[("content-range", "bytes 5-9/37")], b"56789"), "the blob has another length than was said"),
+        (
+            reply(206, &[("content-range", "bytes 5-9/37")], b"56789"),
+            "the blob has another length than was said",
+        ),
     ] {
         let text = String::from_utf8_lossy(&wrong).into_owned();
         let error = fetched(wrong).await.unwrap_err();
-        assert!(error.to_string().starts_with(meaning) && !error.is_down(), "{text}: {error}");
+        assert!(
+            error.to_string().starts_with(meaning) && !error.is_down(),
+            "{text}: {error}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_reply_that_breaks_off_is_cut() {
-    for short in
-        [reply(206, &[RANGE, ("content-length", "5")], b"567"), reply(206, &[RANGE, CHUNKED], b"2\r\n56\r\n3\r\n7")]
-    {
+    for short in [
+        reply(206, &[RANGE, ("content-length", "5")], b"567"),
+        reply(206, &[RANGE, CHUNKED], b"2\r\n56\r\n3\r\n7"),
+    ] {
         let error = fetched(short).await.unwrap_err();
         assert!(matches!(error, OriginError::Cut(_)), "{error}");
     }
     // Nothing that could be taken for a complete reply, and no head at all.
-    for none in [Vec::new(), b"HTTP/1.1 206".to_vec(), b"SSH-2.0-x\r\n\r\n".to_vec()] {
+    for none in [
+        Vec::new(),
+        b"HTTP/1.1 206".to_vec(),
+        b"SSH-2.0-x\r\n\r\n".to_vec(),
+    ] {
         let error = fetched(none).await.unwrap_err();
-        assert!(matches!(error, OriginError::Unreachable(UpstreamError::Exchange { .. })), "{error}");
+        assert!(
+            matches!(
+                error,
+                OriginError::Unreachable(UpstreamError::Exchange { .. })
+            ),
+            "{error}"
+        );
         assert!(error.is_down());
     }
     // S26: a head without end is not collected.
     let endless = format!("HTTP/1.1 206 x\r\nx: {}\r\n\r\n", "y".repeat(1024 * 1024));
-    assert!(matches!(fetched(endless.into()).await, Err(OriginError::Unreachable(_))));
+    assert!(matches!(
+        fetched(endless.into()).await,
+        Err(OriginError::Unreachable(_))
+    ));
 }
 
 #[tokio::test]
@@ -78,17 +131,33 @@ async fn the_whole_blob_is_taken_only_where_it_was_asked_for() {
     for (reply, works) in [
         (reply(200, &[], BLOB), true),
         (reply(200, &[], &BLOB[1..]), false),
-        (reply(200, &[CHUNKED], &[b"24\r\n", BLOB, b"\r\n0\r\n\r\n"].concat()), true),
+        (
+            reply(
+                200,
+                &[CHUNKED],
+                &[b"24\r\n", BLOB, b"\r\n0\r\n\r\n"].concat(),
+            ),
+            true,
+        ),
         (reply(200, &[CHUNKED], b"0\r\n\r\n"), false),
         (reply(200, &[("content-encoding", "gzip")], BLOB), false),
     ] {
         let registry = Origin::start(move |_| Reply::Close(reply.clone())).await;
-        match upstream.fetch(&origin(&registry.url("/b"), &[]), 0..LENGTH, LENGTH).await {
+        match upstream
+            .fetch(&origin(&registry.url("/b"), &[]), 0..LENGTH, LENGTH)
+            .await
+        {
             Ok(body) if works => assert_eq!(&read_all(body).await.unwrap()[..], BLOB),
             Ok(body) => assert!(matches!(read_all(body).await, Err(OriginError::Broken(_)))),
             Err(error) => {
                 assert!(
-                    !works && matches!(error, OriginError::Broken(_) | OriginError::OtherLength | OriginError::NoRange),
+                    !works
+                        && matches!(
+                            error,
+                            OriginError::Broken(_)
+                                | OriginError::OtherLength
+                                | OriginError::NoRange
+                        ),
                     "{error}"
                 )
             }
@@ -96,28 +165,49 @@ async fn the_whole_blob_is_taken_only_where_it_was_asked_for() {
     }
     let from = origin("http://127.0.0.1:1/b", &[]);
     for nonsense in [0..0, 5..LENGTH + 1] {
-        assert!(matches!(upstream.fetch(&from, nonsense, LENGTH).await, Err(OriginError::Broken(_))));
+        assert!(matches!(
+            upstream.fetch(&from, nonsense, LENGTH).await,
+            Err(OriginError::Broken(_))
+        ));
     }
 }
 
 #[tokio::test]
 async fn a_refusal_is_the_registrys_own_answer() {
     for status in [401, 403, 404, 400] {
-        let challenge = ("www-authenticate", "Bearer realm=\"https://auth.example.org/token\"");
-        let error = fetched(reply(status, &[challenge], b"{\"errors\":[]}")).await.unwrap_err();
+        let challenge = (
+            "www-authenticate",
+            "Bearer realm=\"https://auth.example.org/token\"",
+        );
+        let error = fetched(reply(status, &[challenge], b"{\"errors\":[]}"))
+            .await
+            .unwrap_err();
         assert!(!error.is_down());
-        let OriginError::Refused { answer, by_registry: true } = error else { panic!("{error}") };
+        let OriginError::Refused {
+            answer,
+            by_registry: true,
+        } = error
+        else {
+            panic!("{error}")
+        };
         assert_eq!(answer.status(), status);
         assert_eq!(answer.headers()["www-authenticate"], challenge.1);
         assert_eq!(answer.body(), "{\"errors\":[]}");
     }
-    let error = fetched(reply(403, &[("set-cookie", "s3cret")], &[b'x'; 100_000])).await.unwrap_err();
+    let error = fetched(reply(403, &[("set-cookie", "s3cret")], &[b'x'; 100_000]))
+        .await
+        .unwrap_err();
     assert!(!format!("{error:?} {error}").contains("s3cret"));
-    let OriginError::Refused { answer, .. } = error else { panic!("{error}") };
+    let OriginError::Refused { answer, .. } = error else {
+        panic!("{error}")
+    };
     assert_eq!(answer.body().len(), 64 * 1024);
     for status in [500, 502, 504] {
         let error = fetched(reply(status, &[], b"")).await.unwrap_err();
-        assert!(matches!(error, OriginError::Failed(_)) && error.is_down(), "{error}");
+        assert!(
+            matches!(error, OriginError::Failed(_)) && error.is_down(),
+            "{error}"
+        );
     }
 }
 
@@ -131,10 +221,27 @@ async fn a_busy_registry_is_left_alone_by_those_it_said_so_to() {
     let (upstream, _) = upstream();
     let from = origin(&registry.url("/b"), &[]);
     let error = upstream.fetch(&from, 5..10, LENGTH).await.unwrap_err();
-    let OriginError::Busy { retry_after, answer: Some(answer), .. } = error else { panic!("{error}") };
-    assert_eq!((retry_after, answer.body().as_ref()), (Duration::from_secs(20), &b"slow down"[..]));
+    let OriginError::Busy {
+        retry_after,
+        answer: Some(answer),
+        ..
+    } = error
+    else {
+        panic!("{error}")
+    };
+    assert_eq!(
+        (retry_after, answer.body().as_ref()),
+        (Duration::from_secs(20), &b"slow down"[..])
+    );
     let error = upstream.fetch(&from, 5..10, LENGTH).await.unwrap_err();
-    let OriginError::Busy { retry_after, answer: None, .. } = error else { panic!("{error}") };
+    let OriginError::Busy {
+        retry_after,
+        answer: None,
+        ..
+    } = error
+    else {
+        panic!("{error}")
+    };
     assert!(retry_after > Duration::from_secs(10));
     assert_eq!(registry.seen().len(), 1);
     let other = origin(&registry.url("/b"), &[("authorization", "a")]);
@@ -143,9 +250,13 @@ async fn a_busy_registry_is_left_alone_by_those_it_said_so_to() {
 
 #[tokio::test]
 async fn a_registry_that_stops_sending_is_given_up() {
-    let registry = Origin::start(|_| Reply::Hang(reply(206, &[RANGE, ("content-length", "5")], b"567"))).await;
+    let registry =
+        Origin::start(|_| Reply::Hang(reply(206, &[RANGE, ("content-length", "5")], b"567"))).await;
     let (upstream, metrics) = upstream();
-    let mut body = upstream.fetch(&origin(&registry.url("/b"), &[]), 5..10, LENGTH).await.unwrap();
+    let mut body = upstream
+        .fetch(&origin(&registry.url("/b"), &[]), 5..10, LENGTH)
+        .await
+        .unwrap();
     assert_eq!(body.read(100).await.unwrap().unwrap(), "567");
     // From here on nothing can come: the clock jumps to the next timer.
     tokio::time::pause();
@@ -157,8 +268,10 @@ async fn a_registry_that_stops_sending_is_given_up() {
 #[tokio::test]
 async fn a_body_that_is_dropped_closes_its_connection() {
     let length = 64 * 1024 * 1024;
-    let head =
-        format!("HTTP/1.1 206 x\r\ncontent-range: bytes 0-{}/{length}\r\ncontent-length: {length}\r\n\r\n", length - 1);
+    let head = format!(
+        "HTTP/1.1 206 x\r\ncontent-range: bytes 0-{}/{length}\r\ncontent-length: {length}\r\n\r\n",
+        length - 1
+    );
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (upstream, _) = upstream();
@@ -177,10 +290,21 @@ async fn a_body_that_is_dropped_closes_its_connection() {
         sent
     };
     let reading = async {
-        let mut body = upstream.fetch(&origin(&format!("http://{address}/b"), &[]), 0..length, length).await.unwrap();
+        let mut body = upstream
+            .fetch(
+                &origin(&format!("http://{address}/b"), &[]),
+                0..length,
+                length,
+            )
+            .await
+            .unwrap();
         assert!(body.read(1000).await.unwrap().is_some());
     };
-    let (sent, ()) =
-        tokio::time::timeout(Duration::from_secs(20), futures_util::future::join(serving, reading)).await.unwrap();
+    let (sent, ()) = tokio::time::timeout(
+        Duration::from_secs(20),
+        futures_util::future::join(serving, reading),
+    )
+    .await
+    .unwrap();
     assert!(sent < length as usize, "{sent}");
 }

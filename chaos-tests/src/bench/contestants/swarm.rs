@@ -38,14 +38,23 @@ pub(crate) struct Swarm {
 
 impl Swarm {
     /// Starts tracker, seeder and a daemon on each host.
-    pub(crate) async fn start(api: Api, program: &Path, world: &World, course: &Course) -> Result<Self> {
+    pub(crate) async fn start(
+        api: Api,
+        program: &Path,
+        world: &World,
+        course: &Course,
+    ) -> Result<Self> {
         let registry = &course.registry.host;
         let address = SocketAddr::from((registry.address, tracker::PORT));
         let tracker = registry.run_inside("tracker")?.arg(address.to_string());
         let mut others = vec![Daemon::start("tracker", tracker, &world.log("tracker"))?];
         let web_seed = format!("http://{}/v2/{REPOSITORY}/", course.registry.name);
         let web_seed = (api == Api::Aria2).then_some(web_seed.as_str());
-        let metainfo = torrent::metainfo(&course.image, &format!("http://{address}{}", tracker::PATH), web_seed)?;
+        let metainfo = torrent::metainfo(
+            &course.image,
+            &format!("http://{address}{}", tracker::PATH),
+            web_seed,
+        )?;
         let torrent = world.directory("torrent")?.join("image.torrent");
         fs::write(&torrent, metainfo)?;
         let mut nodes = Vec::new();
@@ -55,21 +64,40 @@ impl Swarm {
         for host in &course.hosts {
             wait_until_up(api, host).await?;
         }
-        let swarm = Self { api, torrent, nodes, _others: Vec::new() };
+        let swarm = Self {
+            api,
+            torrent,
+            nodes,
+            _others: Vec::new(),
+        };
         if api == Api::Rqbit {
             // It has no web seeds, so the registry's host seeds, through the same link.
             link_blobs(course, &files(world, registry)?)?;
             others.push(daemon(api, program, world, registry)?);
             wait_until_up(api, registry).await?;
-            Pulled::by(swarm.client(registry, None)?.within(SEED_DEADLINE)).await.context("the seeder")?;
+            Pulled::by(swarm.client(registry, None)?.within(SEED_DEADLINE))
+                .await
+                .context("the seeder")?;
         }
-        Ok(Self { _others: others, ..swarm })
+        Ok(Self {
+            _others: others,
+            ..swarm
+        })
     }
 
     /// A client that hands the daemon of its host the torrent.
     pub(crate) fn client(&self, host: &Host, at: Option<SystemTime>) -> Result<Run> {
-        let micros = at.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string());
-        Ok(host.run_inside("join")?.arg(name(&self.api)).arg(&self.torrent).args(micros))
+        let micros = at.map(|at| {
+            at.duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_micros()
+                .to_string()
+        });
+        Ok(host
+            .run_inside("join")?
+            .arg(name(&self.api))
+            .arg(&self.torrent)
+            .args(micros))
     }
 
     /// Processes of the nodes' daemons; neither the tracker's nor the seeder's, which stands for the registry.
@@ -96,7 +124,15 @@ fn daemon(api: Api, program: &Path, world: &World, host: &Host) -> Result<Daemon
 
 fn aria2(run: Run, files: &Path) -> Run {
     let port = ARIA2_API.rsplit_once(':').map_or("", |(_, port)| port);
-    run.args(["--no-conf", "--enable-rpc", "--rpc-listen-port", port, "--dir"]).arg(files).args([
+    run.args([
+        "--no-conf",
+        "--enable-rpc",
+        "--rpc-listen-port",
+        port,
+        "--dir",
+    ])
+    .arg(files)
+    .args([
         // There are no others than those that the tracker and the peers know.
         "--enable-dht=false",
         "--enable-dht6=false",
@@ -138,7 +174,9 @@ fn rqbit(run: Run, files: &Path) -> Run {
         "-v",
         "warn",
     ];
-    run.args(global).args(["server", "start", "--disable-persistence"]).arg(files)
+    run.args(global)
+        .args(["server", "start", "--disable-persistence"])
+        .arg(files)
 }
 
 /// Puts the blobs where rqbit looks for the torrent's files.
@@ -146,7 +184,8 @@ fn link_blobs(course: &Course, files: &Path) -> Result<()> {
     let target = files.join(torrent::NAME);
     fs::create_dir_all(&target)?;
     for blob in &course.image.blobs {
-        fs::hard_link(course.image.file(blob), target.join(&blob.digest)).context("cannot link a blob")?;
+        fs::hard_link(course.image.file(blob), target.join(&blob.digest))
+            .context("cannot link a blob")?;
     }
     Ok(())
 }
@@ -158,10 +197,23 @@ async fn wait_until_up(api: Api, host: &Host) -> Result<()> {
     };
     let up = || async {
         host.run("curl")
-            .args(["-sS", "--fail", "--max-time", "2", "--output", "/dev/null", &url])
+            .args([
+                "-sS",
+                "--fail",
+                "--max-time",
+                "2",
+                "--output",
+                "/dev/null",
+                &url,
+            ])
             .output()
             .await
             .is_ok()
     };
-    wait_for(&format!("{} on {}", name(&api), host.name), START_DEADLINE, up).await
+    wait_for(
+        &format!("{} on {}", name(&api), host.name),
+        START_DEADLINE,
+        up,
+    )
+    .await
 }

@@ -69,34 +69,76 @@ pub(super) fn sides(agent: &Agent, registry: &str, nginx: &Nginx) -> Result<[Sid
         pid,
         host: agent.host.clone(),
         url: format!("{url}/v2/lab/fast/blobs/"),
-        query: if what == MIRROR && name == DARTER { format!("?ns={registry}") } else { String::new() },
+        query: if what == MIRROR && name == DARTER {
+            format!("?ns={registry}")
+        } else {
+            String::new()
+        },
         ca,
         proxied,
     };
     let (own, other) = (agent.pid()?, nginx.daemon.pid);
     Ok([
         side(MIRROR, DARTER, own, PROXY.to_owned(), None, false),
-        side(MIRROR, NGINX, other, format!("http://{}", nginx.plain), None, false),
-        side(TUNNEL, DARTER, own, format!("https://{registry}"), Some(agent.ca.clone()), true),
-        side(TUNNEL, NGINX, other, format!("https://{}", nginx.tls), Some(nginx.ca.clone()), false),
+        side(
+            MIRROR,
+            NGINX,
+            other,
+            format!("http://{}", nginx.plain),
+            None,
+            false,
+        ),
+        side(
+            TUNNEL,
+            DARTER,
+            own,
+            format!("https://{registry}"),
+            Some(agent.ca.clone()),
+            true,
+        ),
+        side(
+            TUNNEL,
+            NGINX,
+            other,
+            format!("https://{}", nginx.tls),
+            Some(nginx.ca.clone()),
+            false,
+        ),
     ])
 }
 
 impl Side {
     fn curl(&self) -> Run {
-        let run = self.host.run("curl").args(["-sS", "--http1.1"]).within(CURL_DEADLINE);
+        let run = self
+            .host
+            .run("curl")
+            .args(["-sS", "--http1.1"])
+            .within(CURL_DEADLINE);
         let run = match &self.ca {
-            Some(ca) => run.args(["--tlsv1.3", "--tls13-ciphers", CIPHER, "--cacert"]).arg(ca),
+            Some(ca) => run
+                .args(["--tlsv1.3", "--tls13-ciphers", CIPHER, "--cacert"])
+                .arg(ca),
             None => run,
         };
-        if self.proxied { run.args(["--proxy", PROXY]) } else { run }
+        if self.proxied {
+            run.args(["--proxy", PROXY])
+        } else {
+            run
+        }
     }
 
     /// Fetches a blob whole, so that it is at hand from then on, and checks it.
     pub(super) async fn check(&self, world: &World, blob: &Blob) -> Result<()> {
         let file = world.directory("checked")?.join("blob");
-        self.curl().arg("--fail").arg("--output").arg(&file).arg(self.blob_url(blob)).output().await?;
-        blob.verify(&file).with_context(|| format!("from {}", self.name))
+        self.curl()
+            .arg("--fail")
+            .arg("--output")
+            .arg(&file)
+            .arg(self.blob_url(blob))
+            .output()
+            .await?;
+        blob.verify(&file)
+            .with_context(|| format!("from {}", self.name))
     }
 
     /// The figures of a line.
@@ -104,8 +146,13 @@ impl Side {
         let asked = self.transfers(small, ASKS).await?;
         let (before, started) = (used_by(self.pid)?, Instant::now());
         let streamed = self.transfers(stream, STREAMS).await?;
-        let cpu = used_by(self.pid)?.checked_sub(before).context("CPU time ran backwards")?;
-        ensure!(started.elapsed() > Duration::from_millis(100), "too fast to be measured");
+        let cpu = used_by(self.pid)?
+            .checked_sub(before)
+            .context("CPU time ran backwards")?;
+        ensure!(
+            started.elapsed() > Duration::from_millis(100),
+            "too fast to be measured"
+        );
         let bytes: u64 = streamed.iter().map(|transfer| transfer.bytes).sum();
         let seconds: f64 = streamed.iter().map(|transfer| transfer.whole).sum();
         Ok(json!({
@@ -124,8 +171,16 @@ impl Side {
         }
         let printed = run.output().await?;
         let all: Vec<Transfer> = printed.lines().map(Transfer::read).collect::<Result<_>>()?;
-        ensure!(all.len() == times, "curl tells of {} transfers instead of {times}", all.len());
-        ensure!(all.iter().all(|transfer| transfer.bytes == blob.bytes), "{} sent less than a blob", self.name);
+        ensure!(
+            all.len() == times,
+            "curl tells of {} transfers instead of {times}",
+            all.len()
+        );
+        ensure!(
+            all.iter().all(|transfer| transfer.bytes == blob.bytes),
+            "{} sent less than a blob",
+            self.name
+        );
         Ok(all)
     }
 
@@ -135,20 +190,34 @@ impl Side {
 }
 
 impl Transfer {
-    const FORMAT: &str = "%{http_code} %{size_download} %{time_pretransfer} %{time_starttransfer} %{time_total}\\n";
+    const FORMAT: &str =
+        "%{http_code} %{size_download} %{time_pretransfer} %{time_starttransfer} %{time_total}\\n";
 
     fn read(line: &str) -> Result<Self> {
         let fields: Vec<&str> = line.split(' ').collect();
-        let [status, bytes, asked, first, last] = fields.as_slice() else { bail!("curl printed {line:?}") };
+        let [status, bytes, asked, first, last] = fields.as_slice() else {
+            bail!("curl printed {line:?}")
+        };
         ensure!(*status == "200", "the answer was {status}");
         let asked: f64 = asked.parse()?;
-        let since_asked = |at: &str| Ok::<f64, std::num::ParseFloatError>(at.parse::<f64>()? - asked);
-        Ok(Self { bytes: bytes.parse()?, first_byte: since_asked(first)?, whole: since_asked(last)? })
+        let since_asked =
+            |at: &str| Ok::<f64, std::num::ParseFloatError>(at.parse::<f64>()? - asked);
+        Ok(Self {
+            bytes: bytes.parse()?,
+            first_byte: since_asked(first)?,
+            whole: since_asked(last)?,
+        })
     }
 }
 
 fn first_byte(transfers: &[Transfer]) -> f64 {
-    median(&transfers.iter().map(|transfer| transfer.first_byte).collect::<Vec<_>>()).unwrap_or_default()
+    median(
+        &transfers
+            .iter()
+            .map(|transfer| transfer.first_byte)
+            .collect::<Vec<_>>(),
+    )
+    .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -160,7 +229,14 @@ mod tests {
     #[test]
     fn a_transfer_counts_from_its_request() {
         let transfer = Transfer::read("200 9 0.5 0.75 1.5").unwrap();
-        assert_eq!(transfer, Transfer { bytes: 9, first_byte: 0.25, whole: 1.0 });
+        assert_eq!(
+            transfer,
+            Transfer {
+                bytes: 9,
+                first_byte: 0.25,
+                whole: 1.0
+            }
+        );
         assert!(Transfer::read("404 9 0.5 0.75 1.5").is_err());
         assert!(Transfer::read("200 9 0.5 0.75").is_err());
     }

@@ -40,10 +40,21 @@ impl Nginx {
     pub(super) async fn start(world: &World, host: &Host, image: &Image) -> Result<Self> {
         let name = format!("{}-{NGINX}", host.name);
         let dir = world.directory(&name)?;
-        let RegistryCertificates { ca, certificate, key } = RegistryCertificates::generate(&dir, &[host.address])?;
-        let (shown, address, blobs) = (dir.display(), host.address, image.layout.join("blobs/sha256"));
+        let RegistryCertificates {
+            ca,
+            certificate,
+            key,
+        } = RegistryCertificates::generate(&dir, &[host.address])?;
+        let (shown, address, blobs) = (
+            dir.display(),
+            host.address,
+            image.layout.join("blobs/sha256"),
+        );
         let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-        let temporary: String = temporary.iter().map(|name| format!("{name}_temp_path {shown}/{name};\n")).collect();
+        let temporary: String = temporary
+            .iter()
+            .map(|name| format!("{name}_temp_path {shown}/{name};\n"))
+            .collect();
         let (blobs, certificate, key) = (blobs.display(), certificate.display(), key.display());
         let served = format!(
             "location = /v2/ {{ return 200; }}\n\
@@ -61,10 +72,22 @@ impl Nginx {
         let run = host.run(NGINX).arg("-p").arg(&dir).arg("-c").arg(&file);
         let mut daemon = Daemon::start(&name, run, &world.log(&name))?;
         let url = format!("http://{address}:{PLAIN}/v2/");
-        let answers = || async { host.run("curl").args(["-sS", "--fail", &url]).output().await.is_ok() };
+        let answers = || async {
+            host.run("curl")
+                .args(["-sS", "--fail", &url])
+                .output()
+                .await
+                .is_ok()
+        };
         let started = wait_for(&name, START_DEADLINE, answers).await;
         daemon.check()?;
         let [tls, plain, limited] = [TLS, PLAIN, LIMITED].map(|port| format!("{address}:{port}"));
-        started.map(|()| Self { daemon, ca, tls, plain, limited })
+        started.map(|()| Self {
+            daemon,
+            ca,
+            tls,
+            plain,
+            limited,
+        })
     }
 }

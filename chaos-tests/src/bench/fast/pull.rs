@@ -25,7 +25,11 @@ const DIRECT: &str = "set -o pipefail; curl -sS --fail --cacert \"$1\" \"$2\" | 
 
 pub(super) enum Client<'a> {
     /// curl, tee and openssl, which leave files in a directory.
-    Direct { host: &'a Host, ca: &'a Path, files: &'a Path },
+    Direct {
+        host: &'a Host,
+        ca: &'a Path,
+        files: &'a Path,
+    },
     /// curl, through an agent as a mirror. `from` are agents that have the blobs.
     Through { agent: &'a Agent, from: &'a [Agent] },
 }
@@ -37,7 +41,10 @@ impl Client<'_> {
         let before = (used_by_all(&own)?, used_by_all(&senders)?);
         let (machine, started) = (Ticks::now()?, Instant::now());
         let fetches = stream::iter(blobs).map(|blob| self.fetch(registry, blob));
-        fetches.buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+        fetches
+            .buffer_unordered(AT_ONCE)
+            .try_collect::<()>()
+            .await?;
         let seconds = started.elapsed().as_secs_f64();
         let gib = blobs.iter().map(|blob| blob.bytes).sum::<u64>() as f64 / f64::from(1 << 30);
         let mut line = json!({
@@ -46,7 +53,10 @@ impl Client<'_> {
             // Of everybody, the registry and the client included.
             "machine_cpu_s_per_gib": rounded(machine.used_since()? / gib),
         });
-        for (key, pids, before) in [("cpu_s_per_gib", own, before.0), ("senders_cpu_s_per_gib", senders, before.1)] {
+        for (key, pids, before) in [
+            ("cpu_s_per_gib", own, before.0),
+            ("senders_cpu_s_per_gib", senders, before.1),
+        ] {
             if !pids.is_empty() {
                 line[key] = json!(rounded((used_by_all(&pids)? - before) / gib));
             }
@@ -58,9 +68,10 @@ impl Client<'_> {
     fn processes(&self) -> Result<(Vec<Pid>, Vec<Pid>)> {
         match self {
             Self::Direct { .. } => Ok((Vec::new(), Vec::new())),
-            Self::Through { agent, from } => {
-                Ok((vec![agent.pid()?], from.iter().map(Agent::pid).collect::<Result<_>>()?))
-            }
+            Self::Through { agent, from } => Ok((
+                vec![agent.pid()?],
+                from.iter().map(Agent::pid).collect::<Result<_>>()?,
+            )),
         }
     }
 
@@ -68,16 +79,39 @@ impl Client<'_> {
         match self {
             Self::Direct { host, ca, files } => {
                 let url = format!("https://{registry}/v2/lab/fast/blobs/{}", blob.digest);
-                let run = host.run("bash").args(["-c", DIRECT, "bash"]).arg(ca).arg(url).arg(files.join(&blob.digest));
+                let run = host
+                    .run("bash")
+                    .args(["-c", DIRECT, "bash"])
+                    .arg(ca)
+                    .arg(url)
+                    .arg(files.join(&blob.digest));
                 let printed = run.within(DEADLINE).output().await?;
-                let hashed = printed.split_whitespace().next().context("openssl prints nothing")?;
-                ensure!(blob.digest.ends_with(hashed), "the registry sent {hashed} for {}", blob.digest);
+                let hashed = printed
+                    .split_whitespace()
+                    .next()
+                    .context("openssl prints nothing")?;
+                ensure!(
+                    blob.digest.ends_with(hashed),
+                    "the registry sent {hashed} for {}",
+                    blob.digest
+                );
             }
             Self::Through { agent, .. } => {
                 let url = format!("{PROXY}/v2/lab/fast/blobs/{}?ns={registry}", blob.digest);
-                let run = agent.host.run("curl").args(["-sS", "--fail", "--output", "/dev/null"]);
-                let size = run.args(["--write-out", "%{size_download}", &url]).within(DEADLINE).output().await?;
-                ensure!(size.parse() == Ok(blob.bytes), "{size} bytes came of {}", blob.digest);
+                let run = agent
+                    .host
+                    .run("curl")
+                    .args(["-sS", "--fail", "--output", "/dev/null"]);
+                let size = run
+                    .args(["--write-out", "%{size_download}", &url])
+                    .within(DEADLINE)
+                    .output()
+                    .await?;
+                ensure!(
+                    size.parse() == Ok(blob.bytes),
+                    "{size} bytes came of {}",
+                    blob.digest
+                );
             }
         }
         Ok(())
@@ -85,7 +119,9 @@ impl Client<'_> {
 }
 
 fn used_by_all(pids: &[Pid]) -> Result<f64> {
-    pids.iter().map(|pid| Ok(used_by(*pid)?.as_secs_f64())).sum()
+    pids.iter()
+        .map(|pid| Ok(used_by(*pid)?.as_secs_f64()))
+        .sum()
 }
 
 /// Removes what [`Client::Direct`] has left.

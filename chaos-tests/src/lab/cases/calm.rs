@@ -35,7 +35,14 @@ pub(super) async fn many(world: &mut World) -> Result<String> {
 /// As many on slower links. Without a limit, or with 10 Mb/s beside other work, fifty agents and clients on two cores are not a
 /// network but a queue for the cores: pieces come so late that agents turn to the origin, as they should then.
 pub(super) async fn one_blob(world: &mut World) -> Result<String> {
-    undisturbed(world, 50, 5, &[(32 << 20) + 4321], ORIGIN_SHARE_OF_FIFTY_MAX).await
+    undisturbed(
+        world,
+        50,
+        5,
+        &[(32 << 20) + 4321],
+        ORIGIN_SHARE_OF_FIFTY_MAX,
+    )
+    .await
 }
 
 async fn undisturbed(
@@ -50,11 +57,17 @@ async fn undisturbed(
     let begin = Instant::now();
     let mut pulls = crowd.pull(&image)?;
     pulls.finish(|_| true).await?;
-    let (took, busy) = (begin.elapsed().as_secs_f64(), pulls.began.busy_since()? * 100.0);
+    let (took, busy) = (
+        begin.elapsed().as_secs_f64(),
+        pulls.began.busy_since()? * 100.0,
+    );
     // Registry and nodes have the same links, so the slowest is the one that the image has to come through once.
     let bound = seconds(image.bytes(), f64::from(megabits));
     let by_origin = crowd.origin.covered(&image.blobs).await?;
-    let (share, again) = (by_origin.sent_bytes as f64 / image.bytes() as f64, by_origin.again_bytes());
+    let (share, again) = (
+        by_origin.sent_bytes as f64 / image.bytes() as f64,
+        by_origin.again_bytes(),
+    );
     let served = Served::of(&pulls, |_| true)?;
     let counted = crowd.cluster.metrics().await?;
     let all = |count: fn(&Metrics) -> u64| counted.values().map(count).sum::<u64>() as f64;
@@ -66,6 +79,9 @@ async fn undisturbed(
         served.took.as_secs_f64() / bound,
         all(Metrics::bytes_to_peers) / all(Metrics::bytes_from_peers),
     );
-    ensure!(share <= share_max, "the origin sent more than {share_max} x the image: {figures}");
+    ensure!(
+        share <= share_max,
+        "the origin sent more than {share_max} x the image: {figures}"
+    );
     Ok(figures)
 }

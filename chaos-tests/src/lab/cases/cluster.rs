@@ -42,21 +42,50 @@ pub(super) async fn cluster(world: &mut World) -> Result<String> {
 async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
     let mut registry = Registry::start(world, Access::Open).await?;
     let ca = registry.ca.clone().context("the registry has no CA")?;
-    let agent = Image::of_program(&world.directory("agent")?, &program(world).await?, &["/usr/bin/darter"])?;
+    let agent = Image::of_program(
+        &world.directory("agent")?,
+        &program(world).await?,
+        &["/usr/bin/darter"],
+    )?;
     let busybox = (PathBuf::from("/usr/bin/busybox"), "/bin/busybox".to_owned());
-    let pause = Image::of_program(&world.directory("pause")?, &[busybox], &["/bin/busybox", "sleep", "1000000"])?;
-    let images = ["app", "next"].map(|name| Image::build(&world.directory(name)?, name, &LAYERS_BYTES));
+    let pause = Image::of_program(
+        &world.directory("pause")?,
+        &[busybox],
+        &["/bin/busybox", "sleep", "1000000"],
+    )?;
+    let images =
+        ["app", "next"].map(|name| Image::build(&world.directory(name)?, name, &LAYERS_BYTES));
     let [app, next] = images;
     let (app, next) = (app?, next?);
-    for (image, name) in [(&agent, "darter"), (&pause, "pause"), (&app, "app"), (&next, "next")] {
-        push(world, &registry.host, registry.route(), Credentials::None, image, &registry.image(name)).await?;
+    for (image, name) in [
+        (&agent, "darter"),
+        (&pause, "pause"),
+        (&app, "app"),
+        (&next, "next"),
+    ] {
+        push(
+            world,
+            &registry.host,
+            registry.route(),
+            Credentials::None,
+            image,
+            &registry.image(name),
+        )
+        .await?;
     }
 
     let servers = world.host("kubernetes").await?;
     let cluster = Kubernetes::start(world, &servers).await?;
     let _controllers = cluster.control(world)?;
-    let config = Run::new("containerd").args(["config", "default"]).output().await?;
-    let config = with(&config, "sandbox_image", &format!("{:?}", registry.image("pause")))?;
+    let config = Run::new("containerd")
+        .args(["config", "default"])
+        .output()
+        .await?;
+    let config = with(
+        &config,
+        "sandbox_image",
+        &format!("{:?}", registry.image("pause")),
+    )?;
     // Others than the machine's first process may not lower it.
     let config = with(&config, "restrict_oom_score_adj", "true")?;
     // Where Debian has the plugins for networks.
@@ -81,7 +110,9 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
 
     // An upgrade, after which the agents find their disks too full to keep anything.
     let values = ["--reuse-values", "--set", "config.cache.min_free=99%"];
-    let upgrade = cluster.helm(&["upgrade", "darter", CHART, "--namespace", "kube-system"]).args(values);
+    let upgrade = cluster
+        .helm(&["upgrade", "darter", CHART, "--namespace", "kube-system"])
+        .args(values);
     upgrade.within(DEADLINE).output().await?;
     rolled_out(&cluster, "kube-system", "darter", 2).await?;
     roll_out(&cluster, &mut registry, "next", &next).await?;
@@ -96,14 +127,34 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
     rolled_out(&cluster, "default", "app", 3).await?;
     let sent = registry.blob_bytes().await? - before;
     let own = agent.bytes() + pause.bytes();
-    ensure!(sent <= own + SMALL_BYTES, "the registry sent {} bytes to the new node", sent.saturating_sub(own));
+    ensure!(
+        sent <= own + SMALL_BYTES,
+        "the registry sent {} bytes to the new node",
+        sent.saturating_sub(own)
+    );
 
-    cluster.helm(&["uninstall", "darter", "--namespace", "kube-system"]).within(DEADLINE).output().await?;
+    cluster
+        .helm(&["uninstall", "darter", "--namespace", "kube-system"])
+        .within(DEADLINE)
+        .output()
+        .await?;
     for node in &*nodes {
-        let hosts = node.etc.folder().join(HOSTS).join(&registry.name).join("hosts.toml");
-        wait_for("the nodes to be cleaned", DEADLINE, || async { !hosts.exists() }).await?;
+        let hosts = node
+            .etc
+            .folder()
+            .join(HOSTS)
+            .join(&registry.name)
+            .join("hosts.toml");
+        wait_for("the nodes to be cleaned", DEADLINE, || async {
+            !hosts.exists()
+        })
+        .await?;
     }
-    let line = if changed { "after the line that the chart names" } else { "at once" };
+    let line = if changed {
+        "after the line that the chart names"
+    } else {
+        "at once"
+    };
     Ok(format!(
         "two nodes take one copy {line}, also with full disks, and a new one none; uninstalled, nothing is left"
     ))
@@ -112,7 +163,10 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
 /// The agent's program and the libraries that it was linked with, as they are in an image.
 async fn program(world: &World) -> Result<Vec<(PathBuf, String)>> {
     let listed = Run::new("ldd").arg(&world.darter).finish().await?;
-    let libraries = listed.stdout.split_whitespace().filter(|word| word.starts_with('/'));
+    let libraries = listed
+        .stdout
+        .split_whitespace()
+        .filter(|word| word.starts_with('/'));
     let mut files = vec![(world.darter.clone(), "/usr/bin/darter".to_owned())];
     files.extend(libraries.map(|path| (PathBuf::from(path), path.to_owned())));
     Ok(files)
@@ -120,7 +174,9 @@ async fn program(world: &World) -> Result<Vec<(PathBuf, String)>> {
 
 /// Containerd's configuration with another value for a key that it has once.
 fn with(config: &str, key: &str, value: &str) -> Result<String> {
-    let old = config.lines().find(|line| line.trim().starts_with(&format!("{key} = ")));
+    let old = config
+        .lines()
+        .find(|line| line.trim().starts_with(&format!("{key} = ")));
     let old = old.with_context(|| format!("containerd's own file has no {key}"))?;
     Ok(config.replace(old, &format!("{key} = {value}")))
 }
@@ -129,32 +185,63 @@ fn with(config: &str, key: &str, value: &str) -> Result<String> {
 async fn install(cluster: &Kubernetes, registry: &Registry, ca: &Path) -> Result<()> {
     let name = registry.name.replace('.', "\\.");
     let trusted = format!("config.registries.{name}.ca_file=/etc/darter/config/registry-ca.crt");
-    let install = cluster.helm(&["install", "darter", CHART, "--namespace", "kube-system", "--set", &trusted]);
-    let install = install.args(["--set", &format!("image.repository={}/darter", registry.name)]);
-    let install =
-        install.args(["--set", "image.tag=latest,containerd=true", "--set", &format!("startupTaint={TAINT}")]);
-    let install = install.args(["--set-file", &format!("files.registry-ca\\.crt={}", ca.display())]);
+    let install = cluster.helm(&[
+        "install",
+        "darter",
+        CHART,
+        "--namespace",
+        "kube-system",
+        "--set",
+        &trusted,
+    ]);
+    let install = install.args([
+        "--set",
+        &format!("image.repository={}/darter", registry.name),
+    ]);
+    let install = install.args([
+        "--set",
+        "image.tag=latest,containerd=true",
+        "--set",
+        &format!("startupTaint={TAINT}"),
+    ]);
+    let install = install.args([
+        "--set-file",
+        &format!("files.registry-ca\\.crt={}", ca.display()),
+    ]);
     install.within(DEADLINE).output().await?;
     rolled_out(cluster, "kube-system", "darter", 2).await
 }
 
 /// What the chart has said about a node's containerd.
 async fn told(cluster: &Kubernetes, node: &str) -> Result<String> {
-    let message =
-        "jsonpath={.items[*].status.initContainerStatuses[?(@.name==\"containerd\")].state.terminated.message}";
+    let message = "jsonpath={.items[*].status.initContainerStatuses[?(@.name==\"containerd\")].state.terminated.message}";
     let on = format!("spec.nodeName={node}");
-    let asked =
-        ["-n", "kube-system", "get", "pods", "-l", "app.kubernetes.io/component=agent", "--field-selector", &on];
+    let asked = [
+        "-n",
+        "kube-system",
+        "get",
+        "pods",
+        "-l",
+        "app.kubernetes.io/component=agent",
+        "--field-selector",
+        &on,
+    ];
     cluster.kubectl(&asked).args(["-o", message]).output().await
 }
 
 /// Has a pod with this image on both nodes at once. The registry sends it once.
-async fn roll_out(cluster: &Kubernetes, registry: &mut Registry, name: &str, image: &Image) -> Result<()> {
+async fn roll_out(
+    cluster: &Kubernetes,
+    registry: &mut Registry,
+    name: &str,
+    image: &Image,
+) -> Result<()> {
     let before = registry.blob_bytes().await?;
     let labels = json!({"app": "app"});
     let command = ["/bin/busybox", "sleep", "1000000"];
     let container = json!({"name": "app", "image": registry.image(name), "command": command});
-    let pod = json!({"hostNetwork": true, "terminationGracePeriodSeconds": 1, "containers": [container]});
+    let pod =
+        json!({"hostNetwork": true, "terminationGracePeriodSeconds": 1, "containers": [container]});
     cluster
         .apply(&[json!({
             "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "app", "namespace": "default"},
@@ -167,19 +254,50 @@ async fn roll_out(cluster: &Kubernetes, registry: &mut Registry, name: &str, ima
         .await?;
     rolled_out(cluster, "default", "app", 2).await?;
     let sent = registry.blob_bytes().await? - before;
-    ensure!(sent <= image.bytes() + SMALL_BYTES, "the registry sent {sent} bytes of {}", image.bytes());
+    ensure!(
+        sent <= image.bytes() + SMALL_BYTES,
+        "the registry sent {sent} bytes of {}",
+        image.bytes()
+    );
     Ok(())
 }
 
 /// Waits until a DaemonSet runs as it was applied last, on so many nodes.
 async fn rolled_out(cluster: &Kubernetes, namespace: &str, name: &str, nodes: usize) -> Result<()> {
-    let asked = ["-n", namespace, "get", "daemonset", name, "-o", "jsonpath={.status.desiredNumberScheduled}"];
-    let wanted = || async { cluster.kubectl(&asked).output().await.is_ok_and(|wanted| wanted == nodes.to_string()) };
+    let asked = [
+        "-n",
+        namespace,
+        "get",
+        "daemonset",
+        name,
+        "-o",
+        "jsonpath={.status.desiredNumberScheduled}",
+    ];
+    let wanted = || async {
+        cluster
+            .kubectl(&asked)
+            .output()
+            .await
+            .is_ok_and(|wanted| wanted == nodes.to_string())
+    };
     wait_for(&format!("{nodes} nodes for {name}"), DEADLINE, wanted).await?;
-    let status = ["-n", namespace, "rollout", "status", "--timeout=120s", &format!("daemonset/{name}")];
+    let status = [
+        "-n",
+        namespace,
+        "rollout",
+        "status",
+        "--timeout=120s",
+        &format!("daemonset/{name}"),
+    ];
     if let Err(error) = cluster.kubectl(&status).within(DEADLINE).output().await {
-        let pods = cluster.kubectl(&["-n", namespace, "describe", "pods"]).output().await?;
-        let events: Vec<_> = pods.lines().filter(|line| line.contains("Warning")).collect();
+        let pods = cluster
+            .kubectl(&["-n", namespace, "describe", "pods"])
+            .output()
+            .await?;
+        let events: Vec<_> = pods
+            .lines()
+            .filter(|line| line.contains("Warning"))
+            .collect();
         return Err(error.context(events.join("\n")));
     }
     Ok(())

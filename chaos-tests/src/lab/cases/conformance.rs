@@ -21,14 +21,35 @@ const KNOWN: [&str; 2] = ["blob-chunk-out-of-order", "foreign-layer"];
 pub(super) async fn secure(world: &mut World) -> Result<String> {
     let registry = Registry::start(world, Access::Open).await?;
     let cluster = Cluster::start(world, registry.route(), 2, &Value::Null).await?;
-    let [first, second] = &cluster.agents[..] else { anyhow::bail!("not two agents") };
+    let [first, second] = &cluster.agents[..] else {
+        anyhow::bail!("not two agents")
+    };
     let base = format!("https://{}", registry.name);
-    let own = ask(&registry.host, "00000000", "lab/0", &[&base], registry.ca.as_deref()).await?;
+    let own = ask(
+        &registry.host,
+        "00000000",
+        "lab/0",
+        &[&base],
+        registry.ca.as_deref(),
+    )
+    .await?;
     let mirror = ["--ns", &registry.name, PROXY];
     let ways = [
-        ("CONNECT", first, ["--proxy", PROXY, &base], "00000001", "lab/1"),
+        (
+            "CONNECT",
+            first,
+            ["--proxy", PROXY, &base],
+            "00000001",
+            "lab/1",
+        ),
         ("mirror", second, mirror, "00000002", "lab/2"),
-        ("CONNECT, warm", second, ["--proxy", PROXY, &base], "00000001", "lab/3"),
+        (
+            "CONNECT, warm",
+            second,
+            ["--proxy", PROXY, &base],
+            "00000001",
+            "lab/3",
+        ),
         ("mirror, warm", first, mirror, "00000002", "lab/4"),
     ];
     for (way, agent, args, seed, repository) in ways {
@@ -46,15 +67,30 @@ pub(super) async fn plain(world: &mut World) -> Result<String> {
     let own = ask(&registry.host, "00000000", "lab/0", &[&base], None).await?;
     let ways = [("absolute form", "lab/1"), ("absolute form, warm", "lab/2")];
     for ((way, repository), agent) in ways.into_iter().zip(&cluster.agents) {
-        let verdicts = ask(&agent.host, "00000001", repository, &["--proxy", PROXY, &base], None).await?;
+        let verdicts = ask(
+            &agent.host,
+            "00000001",
+            repository,
+            &["--proxy", PROXY, &base],
+            None,
+        )
+        .await?;
         compare(way, &own, &verdicts)?;
     }
     summary(&own, "by absolute form, cold and warm")
 }
 
 /// Runs the suite on a host.
-async fn ask(host: &Host, seed: &str, repository: &str, args: &[&str], ca: Option<&Path>) -> Result<Vec<Verdict>> {
-    let run = host.run_inside("suite")?.args(["--json", "--seed", seed, "--repository", repository]);
+async fn ask(
+    host: &Host,
+    seed: &str,
+    repository: &str,
+    args: &[&str],
+    ca: Option<&Path>,
+) -> Result<Vec<Verdict>> {
+    let run =
+        host.run_inside("suite")?
+            .args(["--json", "--seed", seed, "--repository", repository]);
     let mut run = run.args(args);
     if let Some(ca) = ca {
         run = run.arg("--ca").arg(ca);
@@ -77,7 +113,10 @@ fn summary(own: &[Verdict], ways: &str) -> Result<String> {
             Outcome::Violates(_) => violating.push(verdict.case.as_str()),
         }
     }
-    ensure!(violating.iter().all(|case| KNOWN.contains(case)), "the registry itself violates {violating:?}");
+    ensure!(
+        violating.iter().all(|case| KNOWN.contains(case)),
+        "the registry itself violates {violating:?}"
+    );
     let rest = own.len() - conforming - violating.len();
     Ok(format!(
         "{} cases, {conforming} conform, {rest} not supported, the registry violates {violating:?}; equal {ways}",

@@ -38,34 +38,73 @@ pub(super) async fn credentials(world: &mut World) -> Result<String> {
     let before = stage.registry.sent().await?;
     let mut refused = 0;
     for agent in &stage.cluster.agents {
-        let served = agent.metrics().await?.total("darter_client_sent_bytes_total");
+        let served = agent
+            .metrics()
+            .await?
+            .total("darter_client_sent_bytes_total");
         for credentials in [Credentials::None, Credentials::Wrong] {
             for blob in &stage.image.blobs {
                 for door in [Door::Proxy, Door::Mirror] {
                     let answer = ask(world, &stage, agent, door, credentials, blob).await?;
-                    expect_refusal(&stage, blob, &answer)
-                        .with_context(|| format!("{credentials:?} by {door:?} on {}", agent.host.name))?;
+                    expect_refusal(&stage, blob, &answer).with_context(|| {
+                        format!("{credentials:?} by {door:?} on {}", agent.host.name)
+                    })?;
                     refused += 1;
                 }
             }
             let target = world.directory("refused")?;
-            let pull = skopeo::pull_to(world, &agent.host, agent.route(), credentials, &stage.name, &target).await?;
-            ensure!(pull.code != 0, "skopeo pulled a private image with credentials {credentials:?}");
+            let pull = skopeo::pull_to(
+                world,
+                &agent.host,
+                agent.route(),
+                credentials,
+                &stage.name,
+                &target,
+            )
+            .await?;
+            ensure!(
+                pull.code != 0,
+                "skopeo pulled a private image with credentials {credentials:?}"
+            );
         }
-        let now = agent.metrics().await?.total("darter_client_sent_bytes_total");
-        ensure!(now == served, "{} blob bytes went to clients without credentials", now - served);
+        let now = agent
+            .metrics()
+            .await?
+            .total("darter_client_sent_bytes_total");
+        ensure!(
+            now == served,
+            "{} blob bytes went to clients without credentials",
+            now - served
+        );
         let blob = stage.image.largest()?;
         for door in [Door::Proxy, Door::Mirror] {
             let answer = ask(world, &stage, agent, door, Credentials::Right, blob).await?;
-            ensure!(answer.status == "200", "right credentials by {door:?}: {}", answer.status);
+            ensure!(
+                answer.status == "200",
+                "right credentials by {door:?}: {}",
+                answer.status
+            );
             let digest = sha256(&answer.body);
-            ensure!(digest == blob.digest, "right credentials by {door:?}: {digest} instead of {}", blob.digest);
+            ensure!(
+                digest == blob.digest,
+                "right credentials by {door:?}: {digest} instead of {}",
+                blob.digest
+            );
         }
     }
     let sent = stage.registry.sent().await?.since(&before);
-    ensure!(sent.blob_bytes == 0, "a cached blob took {} bytes from the registry", sent.blob_bytes);
-    ensure!(sent.requests["unauthorized"] > 0, "nobody asked the registry about the wrong credentials");
-    Ok(format!("{refused} requests refused without a byte, the right ones answered from the cache"))
+    ensure!(
+        sent.blob_bytes == 0,
+        "a cached blob took {} bytes from the registry",
+        sent.blob_bytes
+    );
+    ensure!(
+        sent.requests["unauthorized"] > 0,
+        "nobody asked the registry about the wrong credentials"
+    );
+    Ok(format!(
+        "{refused} requests refused without a byte, the right ones answered from the cache"
+    ))
 }
 
 async fn ask(
@@ -79,26 +118,49 @@ async fn ask(
     let path = format!("v2/lab/private/blobs/{}", blob.digest);
     let registry = &stage.registry.name;
     let run: Run = match door {
-        Door::Proxy => agent.curl_proxied().arg(format!("https://{registry}/{path}")),
+        Door::Proxy => agent
+            .curl_proxied()
+            .arg(format!("https://{registry}/{path}")),
         Door::Mirror => {
             let url = format!("{PROXY}/{path}?ns={registry}");
-            agent.host.run("curl").args(["-sS", "--max-time", "60"]).arg(url)
+            agent
+                .host
+                .run("curl")
+                .args(["-sS", "--max-time", "60"])
+                .arg(url)
         }
     };
     let file = world.directory("answers")?.join("body");
-    let mut run = run.args(["--write-out", "%{http_code}", "--output"]).arg(&file);
+    let mut run = run
+        .args(["--write-out", "%{http_code}", "--output"])
+        .arg(&file);
     if let Some(pair) = credentials.pair() {
         run = run.args(["--user", &pair]);
     }
     fs::write(&file, "")?;
     let status = run.output().await?;
-    Ok(Answer { status, body: fs::read(&file)? })
+    Ok(Answer {
+        status,
+        body: fs::read(&file)?,
+    })
 }
 
 fn expect_refusal(stage: &Stage, blob: &Blob, answer: &Answer) -> Result<()> {
-    ensure!(answer.status == "401", "the answer for {} was {}", blob.digest, answer.status);
-    ensure!(answer.body.len() <= REFUSAL_MAX_BYTES, "{} bytes came with the 401", answer.body.len());
+    ensure!(
+        answer.status == "401",
+        "the answer for {} was {}",
+        blob.digest,
+        answer.status
+    );
+    ensure!(
+        answer.body.len() <= REFUSAL_MAX_BYTES,
+        "{} bytes came with the 401",
+        answer.body.len()
+    );
     let content = fs::read(stage.image.file(blob))?;
-    ensure!(answer.body.is_empty() || !content.starts_with(&answer.body), "the 401 came with bytes of the blob");
+    ensure!(
+        answer.body.is_empty() || !content.starts_with(&answer.body),
+        "the 401 came with bytes of the blob"
+    );
     Ok(())
 }

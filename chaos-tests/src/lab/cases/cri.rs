@@ -16,9 +16,15 @@ pub(super) async fn cri(world: &mut World) -> Result<String> {
     let stage = Stage::set(world, Access::Open, 1, "configure-cri", &LAYERS_BYTES).await?;
     let agent = &stage.cluster.agents[0];
     let etc = Etc::new(world, &agent.host).await?;
-    etc.write(CONFIG, &Containerd::default_config(world, &agent.host).await?)?;
+    etc.write(
+        CONFIG,
+        &Containerd::default_config(world, &agent.host).await?,
+    )?;
     let before = etc.files()?;
-    let told = etc.node_configure(agent, "containerd", &[]).output().await?;
+    let told = etc
+        .node_configure(agent, "containerd", &[])
+        .output()
+        .await?;
     let changed = follow(&etc, &told)?;
 
     let containerd = Containerd::start_configured(world, &agent.host, &etc).await?;
@@ -27,13 +33,22 @@ pub(super) async fn cri(world: &mut World) -> Result<String> {
     if !changed {
         etc.undo(agent, "containerd", &before).await?;
     }
-    Ok(if changed { "one line was to be changed" } else { "nothing was to be changed" }.to_owned())
+    Ok(if changed {
+        "one line was to be changed"
+    } else {
+        "nothing was to be changed"
+    }
+    .to_owned())
 }
 
 /// Does what an operator is told to do to containerd's configuration, to the letter; false if that is nothing.
 pub(super) fn follow(etc: &Etc, told: &str) -> Result<bool> {
-    let Some((_, told)) = told.split_once("once: write ") else { return Ok(false) };
-    let (setting, place) = told.split_once(" in line ").context("a setting without a line")?;
+    let Some((_, told)) = told.split_once("once: write ") else {
+        return Ok(false);
+    };
+    let (setting, place) = told
+        .split_once(" in line ")
+        .context("a setting without a line")?;
     let (line, file) = place.split_once(" of /etc/").context("a line of no file")?;
     let file = file.split(',').next().unwrap_or_default();
     ensure!(file == CONFIG, "{file} is not containerd's");

@@ -59,11 +59,20 @@ pub(super) struct Served {
 
 impl Crowd {
     /// Nodes with links of `megabits`, and an origin with all images of one layout.
-    pub(super) async fn gather(world: &mut World, nodes: usize, megabits: u32, images: &Image) -> Result<Self> {
+    pub(super) async fn gather(
+        world: &mut World,
+        nodes: usize,
+        megabits: u32,
+        images: &Image,
+    ) -> Result<Self> {
         let origin = Origin::start(world, images).await?;
         let cluster = Cluster::start(world, origin.route(), nodes, &Value::Null).await?;
         limit_all(cluster.hosts().chain([&origin.host]), megabits).await?;
-        Ok(Self { cluster, origin, received_before: vec![0; nodes] })
+        Ok(Self {
+            cluster,
+            origin,
+            received_before: vec![0; nodes],
+        })
     }
 
     /// The usual crowd and its image, which nobody has pulled. Before, if that is not known yet, it is measured how a pull
@@ -80,7 +89,10 @@ impl Crowd {
 
     async fn measure_calm(&self, image: &Image) -> Result<Served> {
         let mut pulls = self.pull(image)?;
-        pulls.finish(|_| true).await.context("before anything had happened")?;
+        pulls
+            .finish(|_| true)
+            .await
+            .context("before anything had happened")?;
         Served::of(&pulls, |_| true)
     }
 
@@ -93,23 +105,42 @@ impl Crowd {
 
     /// Blob bytes that a node has received from anywhere since it was started.
     pub(super) async fn received(&self, node: usize) -> Result<u64> {
-        let metrics = self.cluster.agents.get(node).context("no such node")?.metrics().await?;
+        let metrics = self
+            .cluster
+            .agents
+            .get(node)
+            .context("no such node")?
+            .metrics()
+            .await?;
         Ok(metrics.bytes_from_peers() + metrics.bytes_from_registry())
     }
 
     /// Waits until a node has received so much more than `before`.
     pub(super) async fn wait_for_bytes(&self, node: usize, before: u64, bytes: u64) -> Result<()> {
-        let there = || async { self.received(node).await.is_ok_and(|now| now >= before + bytes) };
-        wait_for(&format!("node {node} to receive {bytes} bytes"), MIDDLE_DEADLINE, there).await
+        let there = || async {
+            self.received(node)
+                .await
+                .is_ok_and(|now| now >= before + bytes)
+        };
+        wait_for(
+            &format!("node {node} to receive {bytes} bytes"),
+            MIDDLE_DEADLINE,
+            there,
+        )
+        .await
     }
 
     /// Waits until a node is in the middle of its pull, and returns which share of the image the origin has sent by then.
     /// An error if it had nothing of the largest layer left to send: then it is too late for trouble.
     pub(super) async fn wait_for_middle(&self, node: usize, image: &Image) -> Result<f64> {
-        self.wait_for_bytes(node, self.received_before[node], MIDDLE_BYTES).await?;
+        self.wait_for_bytes(node, self.received_before[node], MIDDLE_BYTES)
+            .await?;
         let largest = image.largest()?;
         let sent = self.origin.covered(std::slice::from_ref(largest)).await?;
-        ensure!(sent.distinct_bytes < largest.bytes, "the pull was too fast to be disturbed: {sent:?}");
+        ensure!(
+            sent.distinct_bytes < largest.bytes,
+            "the pull was too fast to be disturbed: {sent:?}"
+        );
         Ok(self.origin.covered(&image.blobs).await?.distinct_bytes as f64 / image.bytes() as f64)
     }
 
@@ -129,10 +160,18 @@ impl Crowd {
         let busy = pulls.began.busy_since()?;
         let (share, served) = (self.origin_share(image).await?, Served::of(pulls, whose)?);
         let calm = *CALM.get().context("nothing to compare with")?;
-        let figures =
-            format!("origin {share:.3} x the image, {served}; calm: {calm}; cores {:.0} % busy", busy * 100.0);
-        ensure!(share <= share_max, "the origin sent more than {share_max} x the image: {figures}");
-        ensure!(served.stalls[2] <= STALL_MAX + calm.stalls[2], "a client was left without a byte: {figures}");
+        let figures = format!(
+            "origin {share:.3} x the image, {served}; calm: {calm}; cores {:.0} % busy",
+            busy * 100.0
+        );
+        ensure!(
+            share <= share_max,
+            "the origin sent more than {share_max} x the image: {figures}"
+        );
+        ensure!(
+            served.stalls[2] <= STALL_MAX + calm.stalls[2],
+            "a client was left without a byte: {figures}"
+        );
         Ok(figures)
     }
 }
@@ -142,12 +181,26 @@ impl Served {
     pub(super) fn of(pulls: &Pulls, whose: impl Fn(usize) -> bool) -> Result<Self> {
         let finished = pulls.finished(whose);
         let responses: Vec<&Received> = finished.iter().flat_map(|pulled| &pulled.blobs).collect();
-        let mut gaps: Vec<Duration> = responses.iter().map(|response| response.longest_gap).collect();
+        let mut gaps: Vec<Duration> = responses
+            .iter()
+            .map(|response| response.longest_gap)
+            .collect();
         gaps.sort_unstable();
-        let rank = |percent: usize| gaps.get((gaps.len() * percent).div_ceil(100).saturating_sub(1)).copied();
+        let rank = |percent: usize| {
+            gaps.get((gaps.len() * percent).div_ceil(100).saturating_sub(1))
+                .copied()
+        };
         Ok(Self {
-            took: finished.iter().map(|pulled| pulled.took).max().context("nobody finished")?,
-            first_byte: responses.iter().map(|response| response.first_byte).max().unwrap_or_default(),
+            took: finished
+                .iter()
+                .map(|pulled| pulled.took)
+                .max()
+                .context("nobody finished")?,
+            first_byte: responses
+                .iter()
+                .map(|response| response.first_byte)
+                .max()
+                .unwrap_or_default(),
             stalls: [50, 99, 100].map(|percent| rank(percent).unwrap_or_default()),
         })
     }
@@ -157,7 +210,10 @@ impl std::fmt::Display for Served {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let [half, most, all] = self.stalls.map(|stall| stall.as_secs_f64());
         let (took, first_byte) = (self.took.as_secs_f64(), self.first_byte.as_secs_f64());
-        write!(f, "{took:.1} s, stalls p50 {half:.2} p99 {most:.2} max {all:.2} s, first byte {first_byte:.2} s")
+        write!(
+            f,
+            "{took:.1} s, stalls p50 {half:.2} p99 {most:.2} max {all:.2} s, first byte {first_byte:.2} s"
+        )
     }
 }
 

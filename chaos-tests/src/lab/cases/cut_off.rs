@@ -33,10 +33,20 @@ pub(super) async fn before(world: &mut World) -> Result<String> {
     stage.pull(world, &stage.cluster.agents).await?;
     let took = start.elapsed();
     let pull = stage.counted_since(sent).await?;
-    ensure!(pull.peer_bytes.iter().all(|bytes| *bytes == 0), "bytes came from peers that are cut off: {pull:?}");
+    ensure!(
+        pull.peer_bytes.iter().all(|bytes| *bytes == 0),
+        "bytes came from peers that are cut off: {pull:?}"
+    );
     let nodes = NODES as u64;
-    ensure!(pull.registry_bytes >= nodes * pull.image_bytes, "the registry sent too little: {pull:?}");
-    Ok(format!("all pulled in {:.1} s, registry {:.2} x the image", took.as_secs_f64(), pull.registry_share()))
+    ensure!(
+        pull.registry_bytes >= nodes * pull.image_bytes,
+        "the registry sent too little: {pull:?}"
+    );
+    Ok(format!(
+        "all pulled in {:.1} s, registry {:.2} x the image",
+        took.as_secs_f64(),
+        pull.registry_share()
+    ))
 }
 
 /// The network between the agents goes while pieces travel over it.
@@ -52,14 +62,26 @@ pub(super) async fn during(world: &mut World) -> Result<String> {
     };
     let (at_cut, ()) = try_join(cut, stage.pull(world, &stage.cluster.agents)).await?;
     let pull = stage.counted_since(sent).await?;
-    ensure!(pull.registry_share() > 1.0, "the network went too late to be missed: {pull:?}");
-    Ok(format!("cut after {} MiB between peers, registry {:.2} x the image", at_cut >> 20, pull.registry_share()))
+    ensure!(
+        pull.registry_share() > 1.0,
+        "the network went too late to be missed: {pull:?}"
+    );
+    Ok(format!(
+        "cut after {} MiB between peers, registry {:.2} x the image",
+        at_cut >> 20,
+        pull.registry_share()
+    ))
 }
 
 async fn cut_off(cluster: &Cluster) -> Result<()> {
-    try_join_all(cluster.hosts().map(|host| host.cut_off(&PEER_PORTS))).await.map(drop)
+    try_join_all(cluster.hosts().map(|host| host.cut_off(&PEER_PORTS)))
+        .await
+        .map(drop)
 }
 
 async fn peer_bytes(cluster: &Cluster) -> u64 {
-    cluster.metrics().await.map_or(0, |all| all.values().map(Metrics::bytes_from_peers).sum())
+    cluster
+        .metrics()
+        .await
+        .map_or(0, |all| all.values().map(Metrics::bytes_from_peers).sum())
 }

@@ -29,31 +29,86 @@ pub(super) async fn direct(world: &mut World) -> Result<String> {
     let hosts = world.hosts(3).await?;
     let image = Image::build(&world.directory("image")?, "direct", &LAYERS_BYTES)?;
     let name = registry.image("lab/direct");
-    skopeo::push(world, &hosts[0], registry.route(), Credentials::None, &image, &name).await?;
-    ensure!(registry.blob_bytes().await? == 0, "a push is counted as a pull");
+    skopeo::push(
+        world,
+        &hosts[0],
+        registry.route(),
+        Credentials::None,
+        &image,
+        &name,
+    )
+    .await?;
+    ensure!(
+        registry.blob_bytes().await? == 0,
+        "a push is counted as a pull"
+    );
 
     let docker = Docker::start(world, &hosts[0], registry.route()).await?;
     docker.pull(&name).await?;
     docker.verify(&name, &image).await?;
     let sent = registry.blob_bytes().await?;
-    ensure!(sent == image.bytes(), "docker pulled {} bytes, counted are {sent}", image.bytes());
+    ensure!(
+        sent == image.bytes(),
+        "docker pulled {} bytes, counted are {sent}",
+        image.bytes()
+    );
 
     let mirror = format!("https://{}", registry.name);
-    let containerd = Containerd::start(world, &hosts[1], &registry.name, &mirror, registry.ca.as_deref()).await?;
+    let containerd = Containerd::start(
+        world,
+        &hosts[1],
+        &registry.name,
+        &mirror,
+        registry.ca.as_deref(),
+    )
+    .await?;
     containerd.pull(&name).await?;
     containerd.verify(&name, &image).await?;
 
     registry.host.limit_egress(SLOW_MEGABITS).await?;
     let start = Instant::now();
-    skopeo::pull(world, &hosts[2], registry.route(), Credentials::None, &image, &name).await?;
-    ensure!(start.elapsed() >= slowest(image.bytes()), "a limited link carried an image in {:?}", start.elapsed());
+    skopeo::pull(
+        world,
+        &hosts[2],
+        registry.route(),
+        Credentials::None,
+        &image,
+        &name,
+    )
+    .await?;
+    ensure!(
+        start.elapsed() >= slowest(image.bytes()),
+        "a limited link carried an image in {:?}",
+        start.elapsed()
+    );
     let sent = registry.blob_bytes().await?;
-    ensure!(sent == 3 * image.bytes(), "three clients pulled {} bytes each, counted are {sent}", image.bytes());
-    let pull = ColdPull { image_bytes: image.bytes(), registry_bytes: sent, peer_bytes: vec![0, 0, 0], fallbacks: 0 };
-    ensure!(pull.check().is_err(), "the oracle takes three direct pulls for the work of a swarm");
+    ensure!(
+        sent == 3 * image.bytes(),
+        "three clients pulled {} bytes each, counted are {sent}",
+        image.bytes()
+    );
+    let pull = ColdPull {
+        image_bytes: image.bytes(),
+        registry_bytes: sent,
+        peer_bytes: vec![0, 0, 0],
+        fallbacks: 0,
+    };
+    ensure!(
+        pull.check().is_err(),
+        "the oracle takes three direct pulls for the work of a swarm"
+    );
     let (connected, cut) = (&hosts[0], &hosts[2]);
     cut.cut_off(&[registry::PORT]).await?;
-    ensure!(registry.answers(connected).await, "the registry does not answer any more");
-    ensure!(!registry.answers(cut).await, "the registry answers over a link that was cut");
-    Ok(format!("docker, containerd and skopeo: 1 x {} MiB each", image.bytes() >> 20))
+    ensure!(
+        registry.answers(connected).await,
+        "the registry does not answer any more"
+    );
+    ensure!(
+        !registry.answers(cut).await,
+        "the registry answers over a link that was cut"
+    );
+    Ok(format!(
+        "docker, containerd and skopeo: 1 x {} MiB each",
+        image.bytes() >> 20
+    ))
 }

@@ -37,15 +37,26 @@ pub(super) async fn stalls(world: &mut World) -> Result<String> {
     let image = Image::build(&world.directory("image")?, "disk", &LAYERS_BYTES)?;
     let mut layers: Vec<&Blob> = image.blobs.iter().collect();
     layers.sort_by_key(|blob| std::cmp::Reverse(blob.bytes));
-    let [coming, held, ..] = layers[..] else { anyhow::bail!("layers are missing") };
+    let [coming, held, ..] = layers[..] else {
+        anyhow::bail!("layers are missing")
+    };
     let origin = Origin::start(world, &image).await?;
     let hosts = [world.host("h1").await?, world.host("h2").await?];
-    let disk = Disk::mount(&world.directory("disk")?, &world.directory("h1-agent/cache")?).await?;
+    let disk = Disk::mount(
+        &world.directory("disk")?,
+        &world.directory("h1-agent/cache")?,
+    )
+    .await?;
     let cluster = Cluster::on(world, &hosts, origin.route(), &json!({})).await?;
-    let [slow, other] = &cluster.agents[..] else { anyhow::bail!("not two agents") };
+    let [slow, other] = &cluster.agents[..] else {
+        anyhow::bail!("not two agents")
+    };
     let files = world.directory("pulled")?;
     let pull = |agent: &Agent, digest: &str, name: &str| {
-        agent.curl_mirrored(digest, &files.join(name)).within(PULL_DEADLINE).output()
+        agent
+            .curl_mirrored(digest, &files.join(name))
+            .within(PULL_DEADLINE)
+            .output()
     };
     pull(slow, &held.digest, "first").await?;
 
@@ -71,9 +82,19 @@ pub(super) async fn stalls(world: &mut World) -> Result<String> {
     held.verify(&files.join("held"))?;
     coming.verify(&files.join("coming"))?;
     let from_peers = other.metrics().await?.bytes_from_peers();
-    ensure!(from_peers == held.bytes, "only {from_peers} bytes of {} came from the slow node", held.bytes);
-    ensure!(upload < UPLOAD_MAX, "an upload took {upload:?} while the disk stood still");
-    ensure!(memory < MEMORY_MAX, "the agent took {memory} bytes more while the disk stood still");
+    ensure!(
+        from_peers == held.bytes,
+        "only {from_peers} bytes of {} came from the slow node",
+        held.bytes
+    );
+    ensure!(
+        upload < UPLOAD_MAX,
+        "an upload took {upload:?} while the disk stood still"
+    );
+    ensure!(
+        memory < MEMORY_MAX,
+        "the agent took {memory} bytes more while the disk stood still"
+    );
     Ok(format!(
         "an upload took {:.1} s while the disk stood still for {} s, and {} MiB of memory; its own client had everything after {:.1} s",
         upload.as_secs_f64(),
@@ -92,13 +113,26 @@ impl Disk {
     async fn mount(folder: &Path, at: &Path) -> Result<Self> {
         let file = folder.join("image");
         std::fs::File::create(&file)?.set_len(DISK_BYTES)?;
-        Run::new("mkfs.ext4").args(["-q", "-F"]).arg(&file).output().await?;
-        Run::new("mount").args(["-o", "loop"]).arg(&file).arg(at).output().await?;
+        Run::new("mkfs.ext4")
+            .args(["-q", "-F"])
+            .arg(&file)
+            .output()
+            .await?;
+        Run::new("mount")
+            .args(["-o", "loop"])
+            .arg(&file)
+            .arg(at)
+            .output()
+            .await?;
         Ok(Self { at: at.to_owned() })
     }
 
     async fn freeze(&self, frozen: bool) -> Result<()> {
-        Run::new("fsfreeze").arg(if frozen { "--freeze" } else { "--unfreeze" }).arg(&self.at).output().await?;
+        Run::new("fsfreeze")
+            .arg(if frozen { "--freeze" } else { "--unfreeze" })
+            .arg(&self.at)
+            .output()
+            .await?;
         Ok(())
     }
 }
@@ -107,8 +141,11 @@ impl Drop for Disk {
     fn drop(&mut self) {
         // Where a case has failed, whoever writes there would wait for ever.
         for (program, how) in [("fsfreeze", "--unfreeze"), ("umount", "--lazy")] {
-            let _ =
-                std::process::Command::new(program).arg(how).arg(&self.at).stderr(std::process::Stdio::null()).status();
+            let _ = std::process::Command::new(program)
+                .arg(how)
+                .arg(&self.at)
+                .stderr(std::process::Stdio::null())
+                .status();
         }
     }
 }

@@ -62,15 +62,24 @@ impl<'a> Server<'a> {
             format!("srv-host=_gossip._udp.{SERVICE},one.{SERVICE},{GOSSIP_PORT}"),
         ];
         fs::write(&config, lines.join("\n") + "\n")?;
-        let run = self.host.run("dnsmasq").arg("--keep-in-foreground").arg(format!("--conf-file={}", config.display()));
+        let run = self
+            .host
+            .run("dnsmasq")
+            .arg("--keep-in-foreground")
+            .arg(format!("--conf-file={}", config.display()));
         self.daemon = Some(Daemon::start("dnsmasq", run, &self.world.log("dnsmasq"))?);
         Ok(())
     }
 
     /// Says where the name is; dnsmasq reads that again when told to.
     fn name(&self, address: &str) -> Result<()> {
-        fs::write(self.world.directory("dnsmasq")?.join("hosts"), format!("{address} {NAME}\n"))?;
-        self.daemon.as_ref().map_or(Ok(()), |daemon| daemon.signal(Signal::HUP))
+        fs::write(
+            self.world.directory("dnsmasq")?.join("hosts"),
+            format!("{address} {NAME}\n"),
+        )?;
+        self.daemon
+            .as_ref()
+            .map_or(Ok(()), |daemon| daemon.signal(Signal::HUP))
     }
 }
 
@@ -92,7 +101,11 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
     cluster.wait_for_members(1).await?;
 
     let first = hosts.first().context("there is one")?.address.to_string();
-    let mut server = Server { world, host: name_server, daemon: None };
+    let mut server = Server {
+        world,
+        host: name_server,
+        daemon: None,
+    };
     server.name(NOBODY)?;
     server.serve(NOBODY).await?;
     for agent in &cluster.agents {
@@ -107,14 +120,23 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
     let by_service = members(&cluster.agents[1], 3, start).await?;
     cluster.wait_for_members(3).await?;
     let limit = Duration::from_secs(TTL) + ACTED_ON;
-    ensure!(by_address <= limit && by_service <= limit, "joined after {by_address:?} and {by_service:?}");
+    ensure!(
+        by_address <= limit && by_service <= limit,
+        "joined after {by_address:?} and {by_service:?}"
+    );
 
     // What was found outlives the server.
     if let Some(daemon) = server.daemon.take() {
         daemon.stop().await?;
     }
     let lost = || async { seeds(&cluster.agents[2], 0, Duration::ZERO).await.is_ok() };
-    let kept = wait_for("the seeds to be forgotten", Duration::from_secs(2 * TTL) + ACTED_ON, lost).await.is_err();
+    let kept = wait_for(
+        "the seeds to be forgotten",
+        Duration::from_secs(2 * TTL) + ACTED_ON,
+        lost,
+    )
+    .await
+    .is_err();
     ensure!(kept, "an agent forgot its seeds when the server went");
     Ok(format!(
         "TTL {TTL} s: joined {:.1} s after an address changed, {:.1} s after a service did",
@@ -125,13 +147,33 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
 
 /// Waits until an agent has found so many seeds.
 async fn seeds(agent: &Agent, count: u64, deadline: Duration) -> Result<()> {
-    let found = || async { agent.metrics().await.is_ok_and(|now| now.total("darter_seeds") == count) };
-    wait_for(&format!("{count} seeds on {}", agent.host.name), deadline, found).await
+    let found = || async {
+        agent
+            .metrics()
+            .await
+            .is_ok_and(|now| now.total("darter_seeds") == count)
+    };
+    wait_for(
+        &format!("{count} seeds on {}", agent.host.name),
+        deadline,
+        found,
+    )
+    .await
 }
 
 /// Waits until an agent counts so many members; gives the time since `start`.
 async fn members(agent: &Agent, count: u64, start: Instant) -> Result<Duration> {
-    let joined = || async { agent.metrics().await.is_ok_and(|now| now.total("darter_members") >= count) };
-    wait_for(&format!("{count} members on {}", agent.host.name), ANSWER_DEADLINE, joined).await?;
+    let joined = || async {
+        agent
+            .metrics()
+            .await
+            .is_ok_and(|now| now.total("darter_members") >= count)
+    };
+    wait_for(
+        &format!("{count} members on {}", agent.host.name),
+        ANSWER_DEADLINE,
+        joined,
+    )
+    .await?;
     Ok(start.elapsed())
 }

@@ -37,25 +37,41 @@ pub(super) async fn drops(world: &mut World) -> Result<String> {
     let watch = Watch::new(world).await?;
     let cluster = Cluster::start(world, NO_REGISTRY, NODES, &Watch::config()).await?;
     let agents = &cluster.agents;
-    try_join_all(cluster.hosts().map(|host| host.lose(GOSSIP_PORT, LOST_PERCENT))).await?;
+    try_join_all(
+        cluster
+            .hosts()
+            .map(|host| host.lose(GOSSIP_PORT, LOST_PERCENT)),
+    )
+    .await?;
     let (since, used_before) = (Instant::now(), cluster.used()?);
     while since.elapsed() < LOSSY {
         until(since, (since.elapsed() + LOOK_INTERVAL).min(LOSSY)).await;
         let lost: u64 = watch.metrics(agents).await?.iter().map(members_lost).sum();
-        ensure!(lost == 0, "{lost} times a living member was taken off a list, within {:?}", since.elapsed());
+        ensure!(
+            lost == 0,
+            "{lost} times a living member was taken off a list, within {:?}",
+            since.elapsed()
+        );
     }
     let lasted = since.elapsed().as_secs_f64();
     let used = (cluster.used()? - used_before).as_secs_f64();
-    watch.members(agents, NODES, Instant::now(), KNOWN_MAX).await?;
+    watch
+        .members(agents, NODES, Instant::now(), KNOWN_MAX)
+        .await?;
     let counts = try_join_all(cluster.hosts().map(Host::losses)).await?;
-    let (arrived, lost) = counts.iter().fold((0, 0), |(all, gone), (arrived, lost)| (all + arrived, gone + lost));
+    let (arrived, lost) = counts.iter().fold((0, 0), |(all, gone), (arrived, lost)| {
+        (all + arrived, gone + lost)
+    });
     let percent = lost as f64 / arrived as f64 * 100.0;
     let figures = format!(
         "{NODES} agents, {lost} of {arrived} datagrams lost ({percent:.2} %) in {lasted:.0} s, nobody taken for dead, all \
          know all; the agents used {used:.0} s of CPU, {:.2} % of a core each",
         used / lasted / NODES as f64 * 100.0
     );
-    ensure!((percent - f64::from(LOST_PERCENT)).abs() <= LOST_PERCENT_OFF, "the loss was another: {figures}");
+    ensure!(
+        (percent - f64::from(LOST_PERCENT)).abs() <= LOST_PERCENT_OFF,
+        "the loss was another: {figures}"
+    );
     Ok(figures)
 }
 

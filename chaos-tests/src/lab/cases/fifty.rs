@@ -48,25 +48,45 @@ pub(super) async fn fifty(world: &mut World) -> Result<String> {
     for agent in &mut cluster.agents {
         agent.launch()?;
     }
-    let all_listen = || async { cluster.agents.iter().all(|agent| agent.gossips().unwrap_or(false)) };
+    let all_listen = || async {
+        cluster
+            .agents
+            .iter()
+            .all(|agent| agent.gossips().unwrap_or(false))
+    };
     wait_for("all gossip sockets", LISTENING_DEADLINE, all_listen).await?;
     let (listening, since) = (since.elapsed(), Instant::now());
-    let known = watch.members(&cluster.agents, NODES, since, COLD_START_MAX).await.context("the cold start")?;
+    let known = watch
+        .members(&cluster.agents, NODES, since, COLD_START_MAX)
+        .await
+        .context("the cold start")?;
 
     let since = Instant::now();
     cluster.agents[VICTIM].kill().await?;
-    let death = watch.members(&cluster.agents, NODES - 1, since, DEATH_KNOWN_MAX).await.context("a death")?;
+    let death = watch
+        .members(&cluster.agents, NODES - 1, since, DEATH_KNOWN_MAX)
+        .await
+        .context("a death")?;
     let since = Instant::now();
     cluster.agents[VICTIM].launch()?;
-    let back = watch.members(&cluster.agents, NODES, since, RETURN_MAX).await.context("a return")?;
+    let back = watch
+        .members(&cluster.agents, NODES, since, RETURN_MAX)
+        .await
+        .context("a return")?;
 
     let since = Instant::now();
     cluster.part().await?;
-    let parted = watch.members(&cluster.agents, NODES / 2, since, SPLIT_MAX).await.context("the split")?;
+    let parted = watch
+        .members(&cluster.agents, NODES / 2, since, SPLIT_MAX)
+        .await
+        .context("the split")?;
     // The healing counts from before the first rule is removed.
     let since = Instant::now();
     cluster.reunite().await?;
-    let healed = watch.members(&cluster.agents, NODES, since, HEALED_MAX).await.context("after the split")?;
+    let healed = watch
+        .members(&cluster.agents, NODES, since, HEALED_MAX)
+        .await
+        .context("after the split")?;
     Ok(format!(
         "{NODES} agents: all known {known:.1?} after the last gossip socket (which came {listening:.1?} after the first process); \
          a death known to all after {death:.1?}, its return after {back:.1?}; halves declared dead after {parted:.1?}, all known \

@@ -26,8 +26,14 @@ const SHARE_MAX: f64 = 1.02;
 
 /// What makes a zip file a wheel (PyPA's specification of binary distributions).
 const WHEEL: [(&str, &str); 3] = [
-    ("METADATA", "Metadata-Version: 2.1\nName: big\nVersion: 1.0\n"),
-    ("WHEEL", "Wheel-Version: 1.0\nGenerator: lab\nRoot-Is-Purelib: true\nTag: py3-none-any\n"),
+    (
+        "METADATA",
+        "Metadata-Version: 2.1\nName: big\nVersion: 1.0\n",
+    ),
+    (
+        "WHEEL",
+        "Wheel-Version: 1.0\nGenerator: lab\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+    ),
     ("RECORD", ""),
 ];
 
@@ -50,7 +56,12 @@ impl Source {
         let name = format!("{}:{PORT}", host.address);
         let run = host.run(program).args(args).arg(&dir);
         let _server = Daemon::start("source", run, &world.log("source"))?;
-        let source = Self { host, name, dir, _server };
+        let source = Self {
+            host,
+            name,
+            dir,
+            _server,
+        };
         let answers = || async { source.curl().output().await.is_ok() };
         wait_for("the file server", Duration::from_secs(20), answers).await?;
         Ok(source)
@@ -65,7 +76,11 @@ impl Source {
 
     /// Agents that may ask it, and send through the swarm what `regex` names.
     async fn cluster(&self, world: &mut World, nodes: usize, regex: &str) -> Result<Cluster> {
-        let route = Route { name: &self.name, ca: None, proxy: None };
+        let route = Route {
+            name: &self.name,
+            ca: None,
+            proxy: None,
+        };
         Cluster::start(world, route, nodes, &json!({"rules": [{"regex": regex}]})).await
     }
 }
@@ -73,7 +88,11 @@ impl Source {
 /// Bytes that all agents have read from sources, over the file's.
 async fn share(cluster: &Cluster, bytes: usize) -> Result<f64> {
     let metrics = cluster.metrics().await?;
-    Ok(metrics.values().map(Metrics::bytes_from_registry).sum::<u64>() as f64 / bytes as f64)
+    Ok(metrics
+        .values()
+        .map(Metrics::bytes_from_registry)
+        .sum::<u64>() as f64
+        / bytes as f64)
 }
 
 /// All hosts run what `get` says at the same moment, each for a folder of its own. Gives the folders and the seconds.
@@ -82,18 +101,33 @@ pub(super) async fn all_get(
     cluster: &Cluster,
     get: impl Fn(&Host, &Path) -> Run,
 ) -> Result<(Vec<PathBuf>, f64)> {
-    let folders = cluster.hosts().map(|host| world.directory(&format!("{}-files", host.name)));
+    let folders = cluster
+        .hosts()
+        .map(|host| world.directory(&format!("{}-files", host.name)));
     let folders = folders.collect::<Result<Vec<PathBuf>>>()?;
     let begin = Instant::now();
-    try_join_all(cluster.hosts().zip(&folders).map(|(host, folder)| get(host, folder).output())).await?;
+    try_join_all(
+        cluster
+            .hosts()
+            .zip(&folders)
+            .map(|(host, folder)| get(host, folder).output()),
+    )
+    .await?;
     Ok((folders, begin.elapsed().as_secs_f64()))
 }
 
 /// Checks that each folder has a file like this one.
 pub(super) fn compare(file: &Path, folders: &[PathBuf]) -> Result<()> {
-    let (right, name) = (fs::read(file)?, file.file_name().context("a file without a name")?);
+    let (right, name) = (
+        fs::read(file)?,
+        file.file_name().context("a file without a name")?,
+    );
     for folder in folders {
-        ensure!(fs::read(folder.join(name))? == right, "another file in {}", folder.display());
+        ensure!(
+            fs::read(folder.join(name))? == right,
+            "another file in {}",
+            folder.display()
+        );
     }
     Ok(())
 }
@@ -107,7 +141,11 @@ async fn write_wheel(parts: &Path, bytes: usize, wheel: &Path) -> Result<()> {
     }
     fs::write(parts.join("noise"), noise("wheel", bytes))?;
     fs::create_dir_all(wheel.parent().context("the wheel has no folder")?)?;
-    let run = Run::new("python3").args(["-m", "zipfile", "-c"]).arg(wheel).arg(about).arg(parts.join("noise"));
+    let run = Run::new("python3")
+        .args(["-m", "zipfile", "-c"])
+        .arg(wheel)
+        .arg(about)
+        .arg(parts.join("noise"));
     run.output().await?;
     Ok(())
 }
@@ -115,25 +153,50 @@ async fn write_wheel(parts: &Path, bytes: usize, wheel: &Path) -> Result<()> {
 /// Five hosts install the same package from a local index that knows no ranges. pip is told of the proxy and of nothing else.
 pub(super) async fn packages(world: &mut World) -> Result<String> {
     const BYTES: usize = 64 << 20;
-    let source = Source::start(world, "python3", &["-m", "http.server", &PORT.to_string(), "--directory"]).await?;
+    let source = Source::start(
+        world,
+        "python3",
+        &["-m", "http.server", &PORT.to_string(), "--directory"],
+    )
+    .await?;
     let wheel = source.dir.join("simple/big/big-1.0-py3-none-any.whl");
     write_wheel(&world.directory("wheel")?, BYTES, &wheel).await?;
     let cluster = source.cluster(world, 5, "[.]whl$").await?;
     let venv = world.directory("venv")?;
-    Run::new("python3").args(["-m", "venv"]).arg(&venv).within(PIP_DEADLINE).output().await?;
+    Run::new("python3")
+        .args(["-m", "venv"])
+        .arg(&venv)
+        .within(PIP_DEADLINE)
+        .output()
+        .await?;
     let pip = venv.join("bin/pip");
     let index = format!("http://{}/simple/", source.name);
     let trusted = source.host.address.to_string();
     let download = |host: &Host, folder: &Path| {
-        let run = host.run(&pip).args(["download", "--no-deps", "--no-cache-dir", "--disable-pip-version-check"]);
-        let run = run.args(["--proxy", PROXY, "--index-url", &index, "--trusted-host", &trusted, "--dest"]);
+        let run = host.run(&pip).args([
+            "download",
+            "--no-deps",
+            "--no-cache-dir",
+            "--disable-pip-version-check",
+        ]);
+        let run = run.args([
+            "--proxy",
+            PROXY,
+            "--index-url",
+            &index,
+            "--trusted-host",
+            &trusted,
+            "--dest",
+        ]);
         run.arg(folder).arg("big").within(PIP_DEADLINE)
     };
     let (folders, took) = all_get(world, &cluster, download).await?;
     compare(&wheel, &folders)?;
     let share = share(&cluster, usize::try_from(wheel.metadata()?.len())?).await?;
-    let figures =
-        format!("5 hosts took one wheel of {} MiB in {took:.1} s: {share:.3} copies from the index", BYTES >> 20);
+    let figures = format!(
+        "5 hosts took one wheel of {} MiB in {took:.1} s: {share:.3} copies from the index",
+        BYTES >> 20
+    );
     ensure!(share <= SHARE_MAX, "{figures}, more than {SHARE_MAX}");
     Ok(figures)
 }
@@ -152,7 +215,12 @@ pub(super) async fn dfget(world: &mut World) -> Result<String> {
     const LATE_MAX: f64 = 1.2;
     /// What may come once more after a kill at half.
     const AGAIN_MAX: f64 = 0.6;
-    let source = Source::start(world, "busybox", &["httpd", "-f", "-p", &PORT.to_string(), "-h"]).await?;
+    let source = Source::start(
+        world,
+        "busybox",
+        &["httpd", "-f", "-p", &PORT.to_string(), "-h"],
+    )
+    .await?;
     for name in ["model", "other"] {
         fs::write(source.dir.join(name), noise(name, BYTES))?;
     }
@@ -161,10 +229,21 @@ pub(super) async fn dfget(world: &mut World) -> Result<String> {
     let dfget = world.directory("bin")?.join("dfget");
     std::os::unix::fs::symlink(&world.darter, &dfget)?;
     let get = |host: &Host, name: &str, home: &Path| {
-        let run = host.run(&dfget).args(["-u", &format!("http://{}/{name}", source.name), "-s", "0", "-o"]);
-        run.arg(home.join(name)).arg("--home").arg(home).env("HOME", home).within(GET_DEADLINE)
+        let run = host.run(&dfget).args([
+            "-u",
+            &format!("http://{}/{name}", source.name),
+            "-s",
+            "0",
+            "-o",
+        ]);
+        run.arg(home.join(name))
+            .arg("--home")
+            .arg(home)
+            .env("HOME", home)
+            .within(GET_DEADLINE)
     };
-    let (folders, took) = all_get(world, &cluster, |host, folder| get(host, "model", folder)).await?;
+    let (folders, took) =
+        all_get(world, &cluster, |host, folder| get(host, "model", folder)).await?;
     compare(&source.dir.join("model"), &folders)?;
     let bound = seconds(BYTES as u64, f64::from(MEGABITS));
     let (late, cold) = (took / bound, share(&cluster, BYTES).await?);
@@ -184,7 +263,10 @@ pub(super) async fn dfget(world: &mut World) -> Result<String> {
         BYTES >> 20,
         said.lines().last().unwrap_or_default()
     );
-    ensure!(cold <= SHARE_MAX && late <= LATE_MAX && again <= AGAIN_MAX, "{figures}");
+    ensure!(
+        cold <= SHARE_MAX && late <= LATE_MAX && again <= AGAIN_MAX,
+        "{figures}"
+    );
     Ok(figures)
 }
 
@@ -195,17 +277,28 @@ pub(super) async fn unmeasured(world: &mut World) -> Result<String> {
     const LATE_MAX: f64 = 2.0;
     let image = Image::of_noise(&world.directory("image")?, "unmeasured", &[BYTES])?;
     let (origin, file) = (Origin::start(world, &image).await?, image.largest()?);
-    let cluster = Cluster::start(world, origin.route(), NODES, &json!({"rules": [{"regex": "/streams/"}]})).await?;
+    let cluster = Cluster::start(
+        world,
+        origin.route(),
+        NODES,
+        &json!({"rules": [{"regex": "/streams/"}]}),
+    )
+    .await?;
     limit_all(cluster.hosts().chain([&origin.host]), MEGABITS).await?;
     let url = format!("http://{}/streams/{}", origin.name, file.digest);
     let get = |host: &Host, folder: &Path| {
-        let run = host.run(&world.darter).args(["get", &url, "--notbs", "--digest", &file.digest, "-o"]);
-        run.arg(folder.join("file")).env("HOME", folder).within(GET_DEADLINE)
+        let run =
+            host.run(&world.darter)
+                .args(["get", &url, "--notbs", "--digest", &file.digest, "-o"]);
+        run.arg(folder.join("file"))
+            .env("HOME", folder)
+            .within(GET_DEADLINE)
     };
     let (_, took) = all_get(world, &cluster, get).await?;
     let bound = seconds(file.bytes, f64::from(MEGABITS));
     let late = took / bound;
-    let copies = origin.covered(std::slice::from_ref(file)).await?.sent_bytes as f64 / file.bytes as f64;
+    let copies =
+        origin.covered(std::slice::from_ref(file)).await?.sent_bytes as f64 / file.bytes as f64;
     let figures = format!(
         "{NODES} hosts at {MEGABITS} Mb/s took {} MiB of unknown length: {copies:.3} copies from the source, the last after \
          {late:.2} x the bound of {bound:.1} s",

@@ -20,7 +20,12 @@ const ORIGIN_SHARE_MAX: f64 = 1.20;
 /// wait and finish afterwards.
 pub(super) async fn freeze(world: &mut World) -> Result<String> {
     let (crowd, image) = Crowd::usual(world, "freeze").await?;
-    let home = *crowd.cluster.homes(&image.largest()?.digest).await?.first().context("no home")?;
+    let home = *crowd
+        .cluster
+        .homes(&image.largest()?.digest)
+        .await?
+        .first()
+        .context("no home")?;
     let frozen = [home, (home + 1) % NODES, (home + 2) % NODES];
     let mut pulls = crowd.pull(&image)?;
     let share = crowd.wait_for_middle(home, &image).await?;
@@ -28,8 +33,13 @@ pub(super) async fn freeze(world: &mut World) -> Result<String> {
         crowd.cluster.agents[node].freeze(true)?;
     }
     let since = Instant::now();
-    pulls.finish(all_but(&frozen)).await.context("while three were frozen")?;
-    let others = crowd.judge(&pulls, &image, all_but(&frozen), ORIGIN_SHARE_MAX).await?;
+    pulls
+        .finish(all_but(&frozen))
+        .await
+        .context("while three were frozen")?;
+    let others = crowd
+        .judge(&pulls, &image, all_but(&frozen), ORIGIN_SHARE_MAX)
+        .await?;
     until(since, FROZEN).await;
     let lasted = since.elapsed();
     for node in frozen {
@@ -39,7 +49,10 @@ pub(super) async fn freeze(world: &mut World) -> Result<String> {
     pulls.finish(|_| true).await.context("after the thaw")?;
     let took = thawed.elapsed().as_secs_f64();
     let share_after = crowd.origin_share(&image).await?;
-    anyhow::ensure!(share_after <= ORIGIN_SHARE_MAX, "origin {share_after:.3} x after the thaw, before: {others}");
+    anyhow::ensure!(
+        share_after <= ORIGIN_SHARE_MAX,
+        "origin {share_after:.3} x after the thaw, before: {others}"
+    );
     Ok(format!(
         "three frozen at {:.0} % for {:.0} s: {others}; they finished {took:.1} s later, origin {share_after:.3} x",
         share * 100.0,

@@ -33,8 +33,15 @@ struct Used {
 
 impl Used {
     async fn by(cluster: &Cluster) -> Result<Self> {
-        let bytes = try_join_all(cluster.hosts().map(Host::left_bytes)).await?.into_iter().sum();
-        Ok(Self { at: Instant::now(), seconds: cluster.used()?.as_secs_f64(), bytes })
+        let bytes = try_join_all(cluster.hosts().map(Host::left_bytes))
+            .await?
+            .into_iter()
+            .sum();
+        Ok(Self {
+            at: Instant::now(),
+            seconds: cluster.used()?.as_secs_f64(),
+            bytes,
+        })
     }
 }
 
@@ -45,7 +52,10 @@ pub(super) async fn idle(world: &mut World) -> Result<String> {
     sleep(WATCHED).await;
     let after = Used::by(&cluster).await?;
     let passed = (after.at - before.at).as_secs_f64() * NODES as f64;
-    let (core, bytes) = ((after.seconds - before.seconds) / passed, (after.bytes - before.bytes) as f64 / passed);
+    let (core, bytes) = (
+        (after.seconds - before.seconds) / passed,
+        (after.bytes - before.bytes) as f64 / passed,
+    );
     let mut memory = 0;
     for agent in &cluster.agents {
         memory = memory.max(cpu::memory_bytes(agent.pid()?)?);
@@ -55,6 +65,9 @@ pub(super) async fn idle(world: &mut World) -> Result<String> {
         core * 100.0,
         memory as f64 / f64::from(1 << 20)
     );
-    ensure!(core <= CORE_MAX && memory <= MEMORY_MAX && bytes <= BYTES_MAX, "{figures}");
+    ensure!(
+        core <= CORE_MAX && memory <= MEMORY_MAX && bytes <= BYTES_MAX,
+        "{figures}"
+    );
     Ok(figures)
 }

@@ -26,23 +26,47 @@ struct Report {
 
 pub(super) async fn installed(world: &mut World) -> Result<String> {
     let sources = Path::new(SOURCES).canonicalize()?;
-    let target = world.darter.parent().and_then(Path::parent).context("the agent is in no target directory")?;
-    let home = std::env::var_os("HOME").map(PathBuf::from).context("cargo needs HOME")?;
+    let target = world
+        .darter
+        .parent()
+        .and_then(Path::parent)
+        .context("the agent is in no target directory")?;
+    let home = std::env::var_os("HOME")
+        .map(PathBuf::from)
+        .context("cargo needs HOME")?;
     let folder = world.directory("installed")?;
     let cargo = std::env::var_os("CARGO").context("the lab was not started by cargo")?;
-    let install = Run::new(cargo).args(["install", "--locked", "--git"]).arg(format!("file://{}", sources.display()));
+    let install = Run::new(cargo)
+        .args(["install", "--locked", "--git"])
+        .arg(format!("file://{}", sources.display()));
     let install = install.arg("--root").arg(&folder).arg("darter-agent");
     let path = std::env::var("PATH").context("there is no PATH")?;
-    let install = install.env("HOME", &home).env("PATH", path).env("CARGO_TARGET_DIR", target);
+    let install = install
+        .env("HOME", &home)
+        .env("PATH", path)
+        .env("CARGO_TARGET_DIR", target);
     install.within(BUILD_DEADLINE).output().await?;
-    let copies = demo(Run::new("env").arg("--chdir").arg(&folder).arg(folder.join("bin/darter"))).await?;
-    Ok(format!("installed from a repository, the demo's registry sent {copies:.3} copies to three agents"))
+    let copies = demo(
+        Run::new("env")
+            .arg("--chdir")
+            .arg(&folder)
+            .arg(folder.join("bin/darter")),
+    )
+    .await?;
+    Ok(format!(
+        "installed from a repository, the demo's registry sent {copies:.3} copies to three agents"
+    ))
 }
 
 /// Runs `darter`'s demo, and says how many copies of the image its registry sent.
 pub(super) async fn demo(darter: Run) -> Result<f64> {
-    let said = darter.args(["demo", "--size", "24MiB", "--json"]).within(DEMO_DEADLINE).output().await?;
-    let report: Report = serde_json::from_str(said.lines().last().context("the demo said nothing")?)?;
+    let said = darter
+        .args(["demo", "--size", "24MiB", "--json"])
+        .within(DEMO_DEADLINE)
+        .output()
+        .await?;
+    let report: Report =
+        serde_json::from_str(said.lines().last().context("the demo said nothing")?)?;
     ensure!(report.ok, "the demo is not content: {said}");
     Ok(report.registry_over_image)
 }

@@ -23,25 +23,40 @@ const START_DEADLINE: Duration = Duration::from_secs(30);
 pub(super) async fn peer_killed(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, 3, "killed", &LAYERS_BYTES).await?;
     stage.pull(world, &stage.cluster.agents[..1]).await?;
-    stage.cluster.agents[0].host.limit_egress(SERVING_MEGABITS).await?;
+    stage.cluster.agents[0]
+        .host
+        .limit_egress(SERVING_MEGABITS)
+        .await?;
     let before = stage.registry.blob_bytes().await?;
 
     let mut holder = stage.cluster.agents.remove(0);
     let killed = async {
-        wait_for("the holder to serve", START_DEADLINE, || async { sent(&holder).await >= SENT_BEFORE_DEATH_BYTES })
-            .await?;
+        wait_for("the holder to serve", START_DEADLINE, || async {
+            sent(&holder).await >= SENT_BEFORE_DEATH_BYTES
+        })
+        .await?;
         let sent = sent(&holder).await;
         holder.kill().await?;
         Ok(sent)
     };
-    let (served, ()) = futures_util::future::try_join(killed, stage.pull(world, &stage.cluster.agents)).await?;
-    ensure!(served < 2 * stage.image.bytes(), "the holder had served everything before it died");
+    let (served, ()) =
+        futures_util::future::try_join(killed, stage.pull(world, &stage.cluster.agents)).await?;
+    ensure!(
+        served < 2 * stage.image.bytes(),
+        "the holder had served everything before it died"
+    );
     let sent = stage.registry.blob_bytes().await? - before;
     let share = sent as f64 / stage.image.bytes() as f64;
     ensure!(sent > 0, "the rest came from nowhere");
-    Ok(format!("killed after {} MiB, both others finished, registry {share:.2} x the image", served >> 20))
+    Ok(format!(
+        "killed after {} MiB, both others finished, registry {share:.2} x the image",
+        served >> 20
+    ))
 }
 
 async fn sent(agent: &Agent) -> u64 {
-    agent.metrics().await.map_or(0, |metrics| metrics.bytes_to_peers())
+    agent
+        .metrics()
+        .await
+        .map_or(0, |metrics| metrics.bytes_to_peers())
 }

@@ -44,14 +44,22 @@ impl Family {
 
 /// What the controller makes of that many agents: slices of the service.
 fn slices(family: Family, endpoints: usize) -> Vec<Value> {
-    let kind = if matches!(family, Family::V4) { "IPv4" } else { "IPv6" };
+    let kind = if matches!(family, Family::V4) {
+        "IPv4"
+    } else {
+        "IPv6"
+    };
     let all: Vec<String> = (0..endpoints).map(|at| family.address(at)).collect();
     let slices = all.chunks(SLICE).enumerate();
-    slices.map(|(at, part)| slice(&format!("darter-{}-{at}", kind.to_lowercase()), kind, part)).collect()
+    slices
+        .map(|(at, part)| slice(&format!("darter-{}-{at}", kind.to_lowercase()), kind, part))
+        .collect()
 }
 
 fn slice(name: &str, kind: &str, addresses: &[String]) -> Value {
-    let endpoints = addresses.iter().map(|address| json!({"addresses": [address], "conditions": {"ready": true}}));
+    let endpoints = addresses
+        .iter()
+        .map(|address| json!({"addresses": [address], "conditions": {"ready": true}}));
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": kind,
         "metadata": {"name": name, "namespace": "kube-system", "labels": {"kubernetes.io/service-name": "darter"}},
@@ -63,7 +71,14 @@ fn slice(name: &str, kind: &str, addresses: &[String]) -> Value {
 /// The members that an agent knows of, and the addresses that discovery names and where nobody is.
 async fn shown(agent: &Agent) -> Result<Vec<Value>> {
     let url = format!("http://127.0.0.1:{ADMIN_PORT}/api/v1/members");
-    Ok(serde_json::from_str(&agent.host.run("curl").args(["-sS", "--fail", &url]).output().await?)?)
+    Ok(serde_json::from_str(
+        &agent
+            .host
+            .run("curl")
+            .args(["-sS", "--fail", &url])
+            .output()
+            .await?,
+    )?)
 }
 
 /// Waits until discovery has found exactly these, none of which answers.
@@ -71,12 +86,22 @@ async fn finds(agent: &Agent, expected: &[String], within: Duration) -> Result<(
     let expected = expected.iter().map(String::as_str).collect::<BTreeSet<_>>();
     let found = || async {
         let all = shown(agent).await.unwrap_or_default();
-        let silent =
-            all.iter().filter(|member| member["state"] == "silent").filter_map(|member| member["gossip"].as_str());
+        let silent = all
+            .iter()
+            .filter(|member| member["state"] == "silent")
+            .filter_map(|member| member["gossip"].as_str());
         let silent = silent.filter_map(|address| address.strip_suffix(&format!(":{GOSSIP_PORT}")));
-        silent.map(|ip| ip.trim_matches(['[', ']'])).collect::<BTreeSet<_>>() == expected
+        silent
+            .map(|ip| ip.trim_matches(['[', ']']))
+            .collect::<BTreeSet<_>>()
+            == expected
     };
-    wait_for(&format!("{} seeds on {}", expected.len(), agent.host.name), within, found).await
+    wait_for(
+        &format!("{} seeds on {}", expected.len(), agent.host.name),
+        within,
+        found,
+    )
+    .await
 }
 
 /// An agent on a host of its own, which finds others by `source` and stands where the Kubernetes node `node` does.
@@ -94,8 +119,11 @@ pub(super) async fn kubernetes(world: &mut World) -> Result<String> {
     let mut cluster = Kubernetes::start(world, &servers).await?;
     let objects = cluster.install().await?;
     let zones = json!({"topology.kubernetes.io/zone": "eu-1a"});
-    let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1", "labels": zones}});
-    cluster.apply(&[&slices(Family::V4, ENDPOINTS)[..], &[node]].concat()).await?;
+    let node =
+        json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1", "labels": zones}});
+    cluster
+        .apply(&[&slices(Family::V4, ENDPOINTS)[..], &[node]].concat())
+        .await?;
     let all = |family: Family, count| (0..count).map(|at| family.address(at)).collect::<Vec<_>>();
 
     // With the rights and the credentials that a pod has.
@@ -103,7 +131,10 @@ pub(super) async fn kubernetes(world: &mut World) -> Result<String> {
     let source = json!({"service": "darter", "kubeconfig": cluster.account("agent").await?});
     let watching = agent(world, "n1", &secret, json!({"kubernetes": source})).await?;
     finds(&watching, &all(Family::V4, USED), ACTED_ON).await?;
-    ensure!(shown(&watching).await?[0]["zone"] != 0, "the agent does not know its zone");
+    ensure!(
+        shown(&watching).await?[0]["zone"] != 0,
+        "the agent does not know its zone"
+    );
     cluster.delete(&["endpointslices", "--all"]).await?;
     cluster.apply(&slices(Family::V4, 5)).await?;
     finds(&watching, &all(Family::V4, 5), ACTED_ON).await?;
@@ -137,8 +168,14 @@ pub(super) async fn kubernetes(world: &mut World) -> Result<String> {
     // And then they are there. Alone, since who has to look among hundreds where nobody is may take minutes.
     cluster.delete(&["endpointslices", "--all"]).await?;
     let hosts = [&watching, &asking].map(|agent| agent.host.address.to_string());
-    cluster.apply(&[slice("darter-real", "IPv4", &hosts)]).await?;
-    let met = || async { shown(&watching).await.is_ok_and(|all| all.iter().any(|member| member["state"] == "alive")) };
+    cluster
+        .apply(&[slice("darter-real", "IPv4", &hosts)])
+        .await?;
+    let met = || async {
+        shown(&watching)
+            .await
+            .is_ok_and(|all| all.iter().any(|member| member["state"] == "alive"))
+    };
     wait_for("the two agents to meet", BACK, met).await?;
     dns.stop().await?;
     Ok(format!(

@@ -50,31 +50,61 @@ pub(super) async fn leases(world: &mut World) -> Result<String> {
 
     let files = world.directory("pulled")?;
     let pulls = cluster.agents.iter().map(|agent| {
-        let pull = agent.curl_mirrored(&blob.digest, &files.join(&agent.host.name)).within(PULL_DEADLINE);
+        let pull = agent
+            .curl_mirrored(&blob.digest, &files.join(&agent.host.name))
+            .within(PULL_DEADLINE);
         let name = agent.host.name.clone();
         async move { Ok::<_, anyhow::Error>((name, pull.finish().await?)) }
     });
     let pulls: Vec<_> = pulls.collect();
-    let home = *cluster.homes(&blob.digest).await?.first().context("no home")?;
-    let (victim, finished) = try_join(kill_a_fetcher(&mut cluster, home), try_join_all(pulls)).await?;
+    let home = *cluster
+        .homes(&blob.digest)
+        .await?
+        .first()
+        .context("no home")?;
+    let (victim, finished) =
+        try_join(kill_a_fetcher(&mut cluster, home), try_join_all(pulls)).await?;
     for (name, curl) in finished.iter().filter(|(name, _)| *name != victim) {
-        ensure!(curl.code == 0, "the pull on {name} ended with {}: {}", curl.code, curl.stderr);
-        blob.verify(&files.join(name)).with_context(|| format!("on {name}"))?;
+        ensure!(
+            curl.code == 0,
+            "the pull on {name} ended with {}: {}",
+            curl.code,
+            curl.stderr
+        );
+        blob.verify(&files.join(name))
+            .with_context(|| format!("on {name}"))?;
     }
 
     let sent = origin.sent().await?;
-    let responses = sent.get(&blob.digest).context("the origin has sent nothing")?;
+    let responses = sent
+        .get(&blob.digest)
+        .context("the origin has sent nothing")?;
     let mut again = 0;
     for piece in pieces(blob.bytes) {
-        let times = responses.iter().filter(|response| response.has(&piece)).count();
-        ensure!(times <= 2, "the piece at {} was sent {times} times: {responses:?}", piece.start);
+        let times = responses
+            .iter()
+            .filter(|response| response.has(&piece))
+            .count();
+        ensure!(
+            times <= 2,
+            "the piece at {} was sent {times} times: {responses:?}",
+            piece.start
+        );
         again += usize::from(times == 2);
     }
-    ensure!(again <= LOST_PIECES_MAX, "{again} pieces were sent twice: {responses:?}");
+    ensure!(
+        again <= LOST_PIECES_MAX,
+        "{again} pieces were sent twice: {responses:?}"
+    );
     let covered = Coverage::of(responses);
-    ensure!(covered.distinct_bytes == blob.bytes, "the origin sent only {covered:?}");
+    ensure!(
+        covered.distinct_bytes == blob.bytes,
+        "the origin sent only {covered:?}"
+    );
     let share = covered.sent_bytes as f64 / blob.bytes as f64;
-    Ok(format!("{victim} killed, four finished, {again} pieces sent twice, origin {share:.3} x the layer"))
+    Ok(format!(
+        "{victim} killed, four finished, {again} pieces sent twice, origin {share:.3} x the layer"
+    ))
 }
 
 /// Kills the first agent that has fetched enough and is not `home`, whose death is another case's, and returns its name.
@@ -82,9 +112,15 @@ async fn kill_a_fetcher(cluster: &mut Cluster, home: usize) -> Result<String> {
     let busiest = || async {
         let all = cluster.metrics().await.unwrap_or_default();
         let others = all.iter().filter(|(index, _)| **index != home);
-        others.map(|(index, now)| (now.bytes_from_registry(), *index)).max()
+        others
+            .map(|(index, now)| (now.bytes_from_registry(), *index))
+            .max()
     };
-    let found = || async { busiest().await.is_some_and(|(bytes, _)| bytes >= FETCHED_BEFORE_DEATH_BYTES) };
+    let found = || async {
+        busiest()
+            .await
+            .is_some_and(|(bytes, _)| bytes >= FETCHED_BEFORE_DEATH_BYTES)
+    };
     wait_for("a fetcher to be in its run", START_DEADLINE, found).await?;
     let (_, index) = busiest().await.context("no fetchers")?;
     let victim = cluster.agents.get_mut(index).context("no such agent")?;
@@ -93,5 +129,6 @@ async fn kill_a_fetcher(cluster: &mut Cluster, home: usize) -> Result<String> {
 }
 
 fn pieces(length: u64) -> impl Iterator<Item = Range<u64>> {
-    (0..length.div_ceil(PIECE_BYTES)).map(move |index| index * PIECE_BYTES..length.min((index + 1) * PIECE_BYTES))
+    (0..length.div_ceil(PIECE_BYTES))
+        .map(move |index| index * PIECE_BYTES..length.min((index + 1) * PIECE_BYTES))
 }

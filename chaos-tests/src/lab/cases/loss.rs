@@ -28,7 +28,9 @@ async fn lose_homes(world: &mut World, greeting: &str, count: usize) -> Result<S
     let share = crowd.wait_for_middle(victims[0], &image).await?;
     crowd.cluster.kill(&victims).await?;
     pulls.finish(all_but(&victims)).await?;
-    let figures = crowd.judge(&pulls, &image, all_but(&victims), ORIGIN_SHARE_MAX).await?;
+    let figures = crowd
+        .judge(&pulls, &image, all_but(&victims), ORIGIN_SHARE_MAX)
+        .await?;
     Ok(format!("killed at {:.0} %: {figures}", share * 100.0))
 }
 
@@ -41,16 +43,33 @@ pub(super) async fn peers(world: &mut World) -> Result<String> {
     }
     let before = crowd.cluster.metrics().await?;
     let mut pulls = crowd.pull(&image)?;
-    let watched = (0..crowd.cluster.agents.len()).find(|node| !spared.contains(node)).context("all are homes")?;
+    let watched = (0..crowd.cluster.agents.len())
+        .find(|node| !spared.contains(node))
+        .context("all are homes")?;
     let share = crowd.wait_for_middle(watched, &image).await?;
-    let now = crowd.cluster.metrics().await?.into_iter().filter(|(node, _)| !spared.contains(node));
-    let mut ranked: Vec<(u64, usize)> =
-        now.map(|(node, now)| (now.since(&before[&node]).bytes_to_peers(), node)).collect();
+    let now = crowd
+        .cluster
+        .metrics()
+        .await?
+        .into_iter()
+        .filter(|(node, _)| !spared.contains(node));
+    let mut ranked: Vec<(u64, usize)> = now
+        .map(|(node, now)| (now.since(&before[&node]).bytes_to_peers(), node))
+        .collect();
     ranked.sort_unstable_by(|a, b| b.cmp(a));
     let victims: Vec<usize> = ranked.iter().take(2).map(|(_, node)| *node).collect();
     crowd.cluster.kill(&victims).await?;
     pulls.finish(all_but(&victims)).await?;
-    let figures = crowd.judge(&pulls, &image, all_but(&victims), ORIGIN_SHARE_MAX).await?;
-    let mib: Vec<u64> = ranked.iter().take(2).map(|(bytes, _)| bytes >> 20).collect();
-    Ok(format!("two that had served {mib:?} MiB killed at {:.0} %: {figures}", share * 100.0))
+    let figures = crowd
+        .judge(&pulls, &image, all_but(&victims), ORIGIN_SHARE_MAX)
+        .await?;
+    let mib: Vec<u64> = ranked
+        .iter()
+        .take(2)
+        .map(|(bytes, _)| bytes >> 20)
+        .collect();
+    Ok(format!(
+        "two that had served {mib:?} MiB killed at {:.0} %: {figures}",
+        share * 100.0
+    ))
 }

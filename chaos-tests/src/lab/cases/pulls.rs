@@ -26,20 +26,36 @@ pub(super) async fn docker(world: &mut World) -> Result<String> {
     let cold = stage.cold_pull_by(&dockers).await?;
     for docker in &dockers {
         let (bytes, _) = stage.pull_again(docker).await?;
-        ensure!(bytes == 0, "a warm pull took {bytes} blob bytes from the registry");
+        ensure!(
+            bytes == 0,
+            "a warm pull took {bytes} blob bytes from the registry"
+        );
     }
 
     // Row 113: one node goes without: dockerd is restarted without the proxy, and then there is no agent.
     dockers.remove(0).stop().await?;
-    let without = Docker::start(world, &stage.cluster.agents[0].host, stage.registry.route()).await?;
+    let without =
+        Docker::start(world, &stage.cluster.agents[0].host, stage.registry.route()).await?;
     stage.cluster.agents[0].stop().await?;
     let (direct, _) = stage.pull_again(&without).await?;
-    ensure!(direct == stage.image.bytes(), "without an agent {direct} bytes came directly");
+    ensure!(
+        direct == stage.image.bytes(),
+        "without an agent {direct} bytes came directly"
+    );
 
-    for agent in stage.cluster.agents.iter_mut().filter(|agent| agent.is_running()) {
+    for agent in stage
+        .cluster
+        .agents
+        .iter_mut()
+        .filter(|agent| agent.is_running())
+    {
         agent.stop().await?;
     }
-    Ok(format!("{}; {} MiB directly on a node without its agent", summary(&cold), direct >> 20))
+    Ok(format!(
+        "{}; {} MiB directly on a node without its agent",
+        summary(&cold),
+        direct >> 20
+    ))
 }
 
 /// How long an agent may take to read what containerd keeps.
@@ -51,7 +67,8 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, NODES, "containerd", &LAYERS_BYTES).await?;
     let mut containerds = Vec::new();
     for agent in &stage.cluster.agents {
-        containerds.push(Containerd::start(world, &agent.host, &stage.registry.name, PROXY, None).await?);
+        containerds
+            .push(Containerd::start(world, &agent.host, &stage.registry.name, PROXY, None).await?);
     }
     let cold = stage.cold_pull_by(&containerds).await?;
 
@@ -63,12 +80,23 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
         let metrics = stage.cluster.agents[0].metrics().await;
         metrics.is_ok_and(|now| now.total("darter_runtime_blobs") == kept)
     };
-    wait_for("containerd's blobs at the first agent", READ_DEADLINE, offered).await?;
+    wait_for(
+        "containerd's blobs at the first agent",
+        READ_DEADLINE,
+        offered,
+    )
+    .await?;
     for containerd in others {
         let (bytes, _) = stage.pull_again(containerd).await?;
-        ensure!(bytes == 0, "{bytes} blob bytes from the registry though a containerd had them");
+        ensure!(
+            bytes == 0,
+            "{bytes} blob bytes from the registry though a containerd had them"
+        );
     }
-    Ok(format!("{}; 0 bytes more for what a containerd had before its agent", summary(&cold)))
+    Ok(format!(
+        "{}; 0 bytes more for what a containerd had before its agent",
+        summary(&cold)
+    ))
 }
 
 /// Three times skopeo, through the agent as a proxy.
@@ -89,7 +117,10 @@ pub(super) async fn warm(world: &mut World) -> Result<String> {
     let before = stage.registry.blob_bytes().await?;
     stage.pull(world, others).await?;
     let bytes = stage.registry.blob_bytes().await? - before;
-    ensure!(bytes == 0, "{bytes} blob bytes from the registry though a neighbour had them");
+    ensure!(
+        bytes == 0,
+        "{bytes} blob bytes from the registry though a neighbour had them"
+    );
 
     for agent in &mut stage.cluster.agents {
         agent.stop().await?;
@@ -100,6 +131,9 @@ pub(super) async fn warm(world: &mut World) -> Result<String> {
     stage.cluster.wait_for_members(NODES).await?;
     stage.pull(world, &stage.cluster.agents).await?;
     let bytes = stage.registry.blob_bytes().await? - before;
-    ensure!(bytes == 0, "{bytes} blob bytes from the registry after a restart");
+    ensure!(
+        bytes == 0,
+        "{bytes} blob bytes from the registry after a restart"
+    );
     Ok("0 blob bytes from the registry, before and after a restart".to_owned())
 }

@@ -39,7 +39,10 @@ pub(super) async fn run(world: &mut World, recipe: &str) -> Result<String> {
     let darter = world.darter.clone();
     let step = |host: &Host, folder: &Path, function: &str| {
         let script = format!("{RECIPES}/{recipe}.sh");
-        let run = host.run("sh").args(["-euc", r#"cd; . "$0"; "$1""#, &script, function]).within(DEADLINE);
+        let run = host
+            .run("sh")
+            .args(["-euc", r#"cd; . "$0"; "$1""#, &script, function])
+            .within(DEADLINE);
         run.env("HOME", folder)
             .env("SOURCE", &url)
             .env("DARTER", &darter)
@@ -51,23 +54,49 @@ pub(super) async fn run(world: &mut World, recipe: &str) -> Result<String> {
     fs::write(folder.join("payload"), noise(recipe, PAYLOAD_BYTES))?;
     fs::copy(format!("{RECIPES}/nginx.conf"), folder.join("nginx.conf"))?;
     step(&source, &folder, "publish").output().await?;
-    let nginx = source.run("nginx").args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(&folder);
+    let nginx = source
+        .run("nginx")
+        .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
+        .arg(&folder);
     let _nginx = Daemon::start("nginx", nginx, &world.log("nginx"))?;
-    wait_for("nginx", DEADLINE, || async { source.run("curl").args(["--silent", &url]).output().await.is_ok() })
-        .await?;
+    wait_for("nginx", DEADLINE, || async {
+        source
+            .run("curl")
+            .args(["--silent", &url])
+            .output()
+            .await
+            .is_ok()
+    })
+    .await?;
 
     let config = json!({
         "endpoints": {"hf": url, "pypi": url},
         "registry_mirror": {"listeners": [{"listen": "127.0.0.1:65010", "remote": url}]},
         "rules": [{"regex": "/blobs/sha256"}, {"regex": "[.](deb|rpm)$"}],
     });
-    let cluster = Cluster::start(world, Route { name: &name, ca: None, proxy: None }, 3, &config).await?;
+    let cluster = Cluster::start(
+        world,
+        Route {
+            name: &name,
+            ca: None,
+            proxy: None,
+        },
+        3,
+        &config,
+    )
+    .await?;
     let (folders, _) = all_get(world, &cluster, |host, folder| step(host, folder, "fetch")).await?;
     compare(&folder.join("payload"), &folders)?;
 
-    let sent = fs::read_to_string(folder.join("sent.log"))?.lines().map(str::parse::<u64>).sum::<Result<u64, _>>()?;
+    let sent = fs::read_to_string(folder.join("sent.log"))?
+        .lines()
+        .map(str::parse::<u64>)
+        .sum::<Result<u64, _>>()?;
     let copies = sent as f64 / PAYLOAD_BYTES as f64;
-    let figures = format!("3 hosts took {} MiB: {copies:.3} copies from the source", PAYLOAD_BYTES >> 20);
+    let figures = format!(
+        "3 hosts took {} MiB: {copies:.3} copies from the source",
+        PAYLOAD_BYTES >> 20
+    );
     ensure!((1.0..=COPIES_MAX).contains(&copies), "{figures}");
     Ok(figures)
 }

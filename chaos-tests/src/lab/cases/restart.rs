@@ -54,8 +54,13 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
     for offset in offsets(seed, total_bytes) {
         let before = origin.covered(&layers).await?;
         // What is sent again now was lost when the agent was killed the last time, with these layers open.
-        let open = layers.iter().filter(|blob| !agent.has_published(&blob.digest)).count() as u64;
-        interrupt(agent, &origin, &layers, &files, offset).await.with_context(|| format!("seed {seed}"))?;
+        let open = layers
+            .iter()
+            .filter(|blob| !agent.has_published(&blob.digest))
+            .count() as u64;
+        interrupt(agent, &origin, &layers, &files, offset)
+            .await
+            .with_context(|| format!("seed {seed}"))?;
         agent.resume().await?;
         let again = origin.covered(&layers).await?.again_bytes() - before.again_bytes();
         worst = worst.max(again);
@@ -65,13 +70,20 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
         );
     }
     try_join_all(layers.iter().map(|blob| async {
-        agent.curl_mirrored(&blob.digest, &files.join(&blob.digest)).within(PULL_DEADLINE).output().await?;
+        agent
+            .curl_mirrored(&blob.digest, &files.join(&blob.digest))
+            .within(PULL_DEADLINE)
+            .output()
+            .await?;
         blob.verify(&files.join(&blob.digest))
     }))
     .await?;
     let again = origin.covered(&layers).await?.again_bytes();
     let most = KILLS * layers.len() as u64 * (PIECE_BYTES + SOCKET_BYTES);
-    ensure!(again <= most, "{again} bytes were fetched again in all, seed {seed}");
+    ensure!(
+        again <= most,
+        "{again} bytes were fetched again in all, seed {seed}"
+    );
     let per_kill = again as f64 / KILLS as f64 / f64::from(1 << 20);
     Ok(format!(
         "{KILLS} kills, fetched again {per_kill:.2} MiB a kill, at most {:.2} MiB",
@@ -89,11 +101,26 @@ async fn interrupt(
 ) -> Result<()> {
     let pulls: Vec<_> = layers
         .iter()
-        .map(|blob| agent.curl_mirrored(&blob.digest, &files.join(&blob.digest)).within(PULL_DEADLINE).finish())
+        .map(|blob| {
+            agent
+                .curl_mirrored(&blob.digest, &files.join(&blob.digest))
+                .within(PULL_DEADLINE)
+                .finish()
+        })
         .collect();
     let kill = async {
-        let reached = || async { origin.covered(layers).await.is_ok_and(|sent| sent.distinct_bytes >= offset) };
-        wait_for(&format!("the origin to send {offset} bytes"), PROGRESS_DEADLINE, reached).await?;
+        let reached = || async {
+            origin
+                .covered(layers)
+                .await
+                .is_ok_and(|sent| sent.distinct_bytes >= offset)
+        };
+        wait_for(
+            &format!("the origin to send {offset} bytes"),
+            PROGRESS_DEADLINE,
+            reached,
+        )
+        .await?;
         agent.kill().await
     };
     // What becomes of the clients does not matter: the agent they talk to is killed.
@@ -104,5 +131,7 @@ async fn interrupt(
 /// Random offsets in rising order, each somewhere in its own twentieth of what there is to send.
 fn offsets(seed: u64, total_bytes: u64) -> Vec<u64> {
     let (mut rng, step) = (StdRng::seed_from_u64(seed), total_bytes / (KILLS + 1));
-    (0..KILLS).map(|kill| kill * step + rng.random_range(0..step)).collect()
+    (0..KILLS)
+        .map(|kill| kill * step + rng.random_range(0..step))
+        .collect()
 }

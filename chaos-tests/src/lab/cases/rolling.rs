@@ -45,7 +45,8 @@ pub(super) async fn each_killed(world: &mut World) -> Result<String> {
 /// Only the clients whose agent ends may be cut off; in the end every node pulls everything.
 async fn each_in_turn(world: &mut World, nodes: usize, name: &str, end: End) -> Result<String> {
     let layout = world.directory("image")?;
-    let images = (0..nodes).map(|turn| Image::build(&layout, &format!("{name} {turn}"), &LAYERS_BYTES));
+    let images =
+        (0..nodes).map(|turn| Image::build(&layout, &format!("{name} {turn}"), &LAYERS_BYTES));
     let images = images.collect::<Result<Vec<Image>>>()?;
     let mut crowd = Crowd::gather(world, nodes, MEGABITS, &images[0]).await?;
     for (victim, image) in images.iter().enumerate() {
@@ -67,6 +68,11 @@ async fn each_in_turn(world: &mut World, nodes: usize, name: &str, end: End) -> 
     }
     let share = shares.iter().sum::<f64>() / shares.len() as f64;
     let worst = shares.iter().copied().fold(0.0, f64::max);
-    ensure!(share <= ORIGIN_SHARE_MAX, "the origin sent {share:.3} x the images: {shares:.3?}");
-    Ok(format!("{nodes} agents in turn, all others finished, origin {share:.3} x the images, at most {worst:.3} x one"))
+    ensure!(
+        share <= ORIGIN_SHARE_MAX,
+        "the origin sent {share:.3} x the images: {shares:.3?}"
+    );
+    Ok(format!(
+        "{nodes} agents in turn, all others finished, origin {share:.3} x the images, at most {worst:.3} x one"
+    ))
 }

@@ -42,7 +42,11 @@ impl Nodes {
         prepare: impl Fn(&World, &Etc, &crate::lab::netns::Host, &str, &str) -> Result<()>,
     ) -> Result<Self> {
         let stage = Stage::set(world, Access::Open, NODES, greeting, &LAYERS_BYTES).await?;
-        let ca = stage.registry.ca.as_ref().context("a registry without TLS")?;
+        let ca = stage
+            .registry
+            .ca
+            .as_ref()
+            .context("a registry without TLS")?;
         let ca = std::fs::read_to_string(ca)?;
         let (mut etcs, mut before) = (Vec::new(), Vec::new());
         for agent in &stage.cluster.agents {
@@ -51,7 +55,11 @@ impl Nodes {
             before.push(etc.files()?);
             etcs.push(etc);
         }
-        Ok(Self { stage, etcs, before })
+        Ok(Self {
+            stage,
+            etcs,
+            before,
+        })
     }
 
     async fn configure(&mut self, runtime: &str) -> Result<()> {
@@ -63,7 +71,9 @@ impl Nodes {
 
     /// Undoes it on the first host.
     async fn undo(&self, runtime: &str) -> Result<()> {
-        self.etcs[0].undo(&self.stage.cluster.agents[0], runtime, &self.before[0]).await
+        self.etcs[0]
+            .undo(&self.stage.cluster.agents[0], runtime, &self.before[0])
+            .await
     }
 
     /// A docker daemon on each host.
@@ -113,8 +123,15 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
     .await?;
     nodes.configure("containerd").await?;
     for (etc, kept) in nodes.etcs.iter().zip(["_default/lab.crt", "# ours\n"]) {
-        let hosts = etc.read(&format!("{}/{}/hosts.toml", containerd::HOSTS, nodes.stage.registry.name))?;
-        ensure!(hosts.contains(kept) && hosts.contains(PROXY), "hosts.toml lost something: {hosts}");
+        let hosts = etc.read(&format!(
+            "{}/{}/hosts.toml",
+            containerd::HOSTS,
+            nodes.stage.registry.name
+        ))?;
+        ensure!(
+            hosts.contains(kept) && hosts.contains(PROXY),
+            "hosts.toml lost something: {hosts}"
+        );
     }
 
     let mut containerds = Vec::new();
@@ -128,13 +145,19 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
     nodes.undo("containerd").await?;
     let direct = nodes.direct(&containerds[0]).await?;
     at_once("containerd", fallback, direct)?;
-    Ok(format!("{}; without its agent {fallback:.1?}, undone {direct:.1?}", summary(&cold)))
+    Ok(format!(
+        "{}; without its agent {fallback:.1?}, undone {direct:.1?}",
+        summary(&cold)
+    ))
 }
 
 /// docker: the drop-in and the certificate beside those that are there; without the agent pulls fail until it is undone.
 pub(super) async fn docker(world: &mut World) -> Result<String> {
     let mut nodes = Nodes::set(world, "configure-docker", |_, etc, _, registry, ca| {
-        etc.write("systemd/system/docker.service.d/ours.conf", "[Service]\nEnvironment=\"NO_PROXY=localhost\"\n")?;
+        etc.write(
+            "systemd/system/docker.service.d/ours.conf",
+            "[Service]\nEnvironment=\"NO_PROXY=localhost\"\n",
+        )?;
         etc.write("docker/daemon.json", r#"{"log-level": "info"}"#)?;
         etc.write(&format!("docker/certs.d/{registry}/ca.crt"), ca)
     })
@@ -151,15 +174,23 @@ pub(super) async fn docker(world: &mut World) -> Result<String> {
     );
     nodes.undo("docker").await?;
     dockers.remove(0).stop().await?;
-    let undone = Docker::start_configured(world, &nodes.stage.cluster.agents[0].host, &nodes.etcs[0]).await?;
+    let undone =
+        Docker::start_configured(world, &nodes.stage.cluster.agents[0].host, &nodes.etcs[0])
+            .await?;
     let direct = nodes.direct(&undone).await?;
-    Ok(format!("{}; no pull without its agent, undone {direct:.1?}", summary(&cold)))
+    Ok(format!(
+        "{}; no pull without its agent, undone {direct:.1?}",
+        summary(&cold)
+    ))
 }
 
 /// podman and buildah, which read what CRI-O reads: a mirror in a drop-in, and without the agent the registry at once.
 pub(super) async fn crio(world: &mut World) -> Result<String> {
     let mut nodes = Nodes::set(world, "configure-crio", |_, etc, _, registry, ca| {
-        etc.write("containers/registries.conf", "unqualified-search-registries = [\"docker.io\"]\n")?;
+        etc.write(
+            "containers/registries.conf",
+            "unqualified-search-registries = [\"docker.io\"]\n",
+        )?;
         // One that cannot be parsed fails every pull.
         etc.write("containers/registries.conf.d/50-shipped.conf", SHIPPED)?;
         etc.write(&format!("containers/certs.d/{registry}/ca.crt"), ca)
@@ -179,7 +210,10 @@ pub(super) async fn crio(world: &mut World) -> Result<String> {
     let before = nodes.stage.registry.blob_bytes().await?;
     nodes.stage.pull_by(&buildahs).await?;
     let warm = nodes.stage.registry.blob_bytes().await? - before;
-    ensure!(warm == 0, "buildah took {warm} blob bytes from the registry that podman had taken already");
+    ensure!(
+        warm == 0,
+        "buildah took {warm} blob bytes from the registry that podman had taken already"
+    );
 
     nodes.stage.cluster.agents[0].kill().await?;
     let clients = [&podmans[0], &buildahs[0]];
@@ -192,13 +226,21 @@ pub(super) async fn crio(world: &mut World) -> Result<String> {
         let direct = nodes.direct(client).await?;
         at_once("a client of CRI-O's kind", *fallback, direct)?;
     }
-    Ok(format!("{}; without its agent podman {:.1?}, buildah {:.1?}", summary(&cold), fallbacks[0], fallbacks[1]))
+    Ok(format!(
+        "{}; without its agent podman {:.1?}, buildah {:.1?}",
+        summary(&cold),
+        fallbacks[0],
+        fallbacks[1]
+    ))
 }
 
 /// docker with the agent as `registry-mirrors`: images without a registry's name come from what the agent mirrors.
 pub(super) async fn registry_mirrors(world: &mut World) -> Result<String> {
     let nodes = Nodes::set(world, "docker-mirror", |_, etc, _, _, _| {
-        etc.write("docker/daemon.json", &serde_json::json!({"registry-mirrors": [PROXY]}).to_string())
+        etc.write(
+            "docker/daemon.json",
+            &serde_json::json!({"registry-mirrors": [PROXY]}).to_string(),
+        )
     });
     let mut nodes = nodes.await?;
     let dockers = nodes.dockers(world).await?;

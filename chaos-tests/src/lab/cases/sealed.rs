@@ -44,19 +44,31 @@ pub(super) async fn sealed(world: &mut World) -> Result<String> {
     let blob = image.largest()?;
     let content = fs::read(image.file(blob))?;
     let origin = Origin::start(world, &image).await?;
-    let mut cluster = Cluster::start(world, origin.route(), 2, &json!({"peer": {"transport": "auto"}})).await?;
+    let mut cluster = Cluster::start(
+        world,
+        origin.route(),
+        2,
+        &json!({"peer": {"transport": "auto"}}),
+    )
+    .await?;
     let mut sealed = 0;
     for transport in ["tcp", "quic"] {
         for agent in &cluster.agents {
             agent.configure("peer", &json!({"transport": transport}))?;
         }
-        let [first, second] = &cluster.agents[..] else { anyhow::bail!("two agents") };
+        let [first, second] = &cluster.agents[..] else {
+            anyhow::bail!("two agents")
+        };
         let (one, other) = (first.host.address, second.host.address);
         let capture = Capture::start(&first.host)?;
         cluster.renew().await?;
         let file = world.directory("pulled")?.join("layer");
         for agent in &cluster.agents {
-            agent.curl_mirrored(&blob.digest, &file).args(["--user", USER]).output().await?;
+            agent
+                .curl_mirrored(&blob.digest, &file)
+                .args(["--user", USER])
+                .output()
+                .await?;
             blob.verify(&file)?;
         }
         let packets = capture.read()?;
@@ -66,24 +78,44 @@ pub(super) async fn sealed(world: &mut World) -> Result<String> {
             "the capture misses what the origin sends in the clear: {open:?}"
         );
         let between = search(&packets, one, other, &content);
-        ensure!(between.bytes > LAYER_BYTES, "{transport}: the agents exchanged only {} bytes", between.bytes);
+        ensure!(
+            between.bytes > LAYER_BYTES,
+            "{transport}: the agents exchanged only {} bytes",
+            between.bytes
+        );
         ensure!(
             !between.repository && !between.credential && between.marks == 0,
             "{transport}: in the clear between agents: {between:?}"
         );
         sealed += between.bytes;
     }
-    Ok(format!("{:.1} MiB between two agents, and nothing of it to be read", sealed as f64 / f64::from(1 << 20)))
+    Ok(format!(
+        "{:.1} MiB between two agents, and nothing of it to be read",
+        sealed as f64 / f64::from(1 << 20)
+    ))
 }
 
 /// Looks for all of it in what two hosts have sent each other.
 fn search(packets: &[Packet], one: Ipv4Addr, other: Ipv4Addr, content: &[u8]) -> Found {
-    let marks: HashSet<&[u8]> = content.chunks(MARK_EVERY_BYTES).filter_map(|chunk| chunk.get(..MARK_BYTES)).collect();
+    let marks: HashSet<&[u8]> = content
+        .chunks(MARK_EVERY_BYTES)
+        .filter_map(|chunk| chunk.get(..MARK_BYTES))
+        .collect();
     let mut found = Found::default();
-    for Packet(bytes) in packets.iter().filter(|packet| packet.is_between(one, other)) {
-        let has = |text: &str| bytes.windows(text.len()).any(|window| window == text.as_bytes());
+    for Packet(bytes) in packets
+        .iter()
+        .filter(|packet| packet.is_between(one, other))
+    {
+        let has = |text: &str| {
+            bytes
+                .windows(text.len())
+                .any(|window| window == text.as_bytes())
+        };
         found.bytes += bytes.len();
-        found.marks += bytes.windows(MARK_BYTES).filter(|window| marks.contains(window)).count();
+        found.marks += bytes
+            .windows(MARK_BYTES)
+            .filter(|window| marks.contains(window))
+            .count();
         found.repository |= has(REPOSITORY);
         found.credential |= has(CREDENTIAL) || has(USER);
     }

@@ -32,8 +32,7 @@ const INSTALLED: [&str; 4] = [
 ];
 
 /// The package of Dragonfly v1 whose program is in the same place.
-const V1: &str =
-    "Package: dragonfly-dfget\nVersion: 1.0.6\nArchitecture: all\nMaintainer: v1 <v1@v1.example>\nDescription: v1\n";
+const V1: &str = "Package: dragonfly-dfget\nVersion: 1.0.6\nArchitecture: all\nMaintainer: v1 <v1@v1.example>\nDescription: v1\n";
 
 /// What an operator has written.
 const CONFIG: &str = "node: {cluster: mine}\nsecret_file: /etc/darter/secret\n";
@@ -77,7 +76,10 @@ pub(super) async fn shipped(world: &mut World) -> Result<String> {
     let host = world.host("h1").await?;
     let (bytes, seconds) = image(world, &host, &debian).await.context("the image")?;
     let mib = bytes as f64 / f64::from(1 << 20);
-    Ok(format!("packages come, are upgraded and go; an image of {mib:.1} MiB answers after {:.0} ms", seconds * 1000.0))
+    Ok(format!(
+        "packages come, are upgraded and go; an image of {mib:.1} MiB answers after {:.0} ms",
+        seconds * 1000.0
+    ))
 }
 
 async fn packages(world: &World, debian: &Debian) -> Result<()> {
@@ -90,55 +92,111 @@ async fn packages(world: &World, debian: &Debian) -> Result<()> {
     debian.add(&[pack(&v1).await?]).await?;
 
     let made = [made(world, "darter")?, made(world, "dfget")?];
-    debian.add(&[older(world, &made[0]).await?, older(world, &made[1]).await?]).await?;
+    debian
+        .add(&[older(world, &made[0]).await?, older(world, &made[1]).await?])
+        .await?;
     for path in INSTALLED {
         ensure!(at(path).symlink_metadata().is_ok(), "there is no /{path}");
     }
-    debian.run("dfget").arg("version").output().await.context("dfget is another's")?;
-    debian.run("darter").args(["config", "check", "--offline"]).output().await?;
+    debian
+        .run("dfget")
+        .arg("version")
+        .output()
+        .await
+        .context("dfget is another's")?;
+    debian
+        .run("darter")
+        .args(["config", "check", "--offline"])
+        .output()
+        .await?;
     let libraries = debian.run("ldd").arg("/usr/bin/darter").output().await?;
-    ensure!(libraries.contains("statically linked"), "it needs {libraries}");
-    demo(debian.run("darter")).await.context("the demo of the installed program")?;
-    debian.run("getent").args(["passwd", "darter"]).output().await?;
+    ensure!(
+        libraries.contains("statically linked"),
+        "it needs {libraries}"
+    );
+    demo(debian.run("darter"))
+        .await
+        .context("the demo of the installed program")?;
+    debian
+        .run("getent")
+        .args(["passwd", "darter"])
+        .output()
+        .await?;
     let secret = fs::read(at("etc/darter/secret"))?;
     let meta = fs::metadata(at("etc/darter/secret"))?;
-    ensure!((meta.mode() & 0o777, meta.uid()) == (0o600, 0), "others than root may read the secret");
+    ensure!(
+        (meta.mode() & 0o777, meta.uid()) == (0o600, 0),
+        "others than root may read the secret"
+    );
 
     fs::write(at("etc/darter/config.yaml"), CONFIG)?;
     fs::create_dir_all(at("var/lib/darter/blobs"))?;
     debian.add(&made).await?;
-    let version = debian.run("dpkg-query").args(["--show", "--showformat", "${Version}", "darter"]).output().await?;
+    let version = debian
+        .run("dpkg-query")
+        .args(["--show", "--showformat", "${Version}", "darter"])
+        .output()
+        .await?;
     ensure!(version != OLDER, "still {version}");
-    ensure!(fs::read_to_string(at("etc/darter/config.yaml"))? == CONFIG, "the configuration was replaced");
-    ensure!(fs::read(at("etc/darter/secret"))? == secret, "the secret was replaced");
+    ensure!(
+        fs::read_to_string(at("etc/darter/config.yaml"))? == CONFIG,
+        "the configuration was replaced"
+    );
+    ensure!(
+        fs::read(at("etc/darter/secret"))? == secret,
+        "the secret was replaced"
+    );
 
-    debian.run("dpkg").args(["--purge", "dfget", "darter"]).output().await?;
+    debian
+        .run("dpkg")
+        .args(["--purge", "dfget", "darter"])
+        .output()
+        .await?;
     left_nothing(&debian.root).await?;
 
     // Files that were there before, as Puppet and the like write them: nobody is asked which is to stay.
     fs::create_dir_all(at("etc/darter"))?;
     fs::write(at("etc/darter/config.yaml"), CONFIG)?;
     debian.add(&made).await?;
-    ensure!(fs::read_to_string(at("etc/darter/config.yaml"))? == CONFIG, "the configuration was replaced");
-    debian.run("dpkg").args(["--purge", "dfget", "darter"]).output().await?;
+    ensure!(
+        fs::read_to_string(at("etc/darter/config.yaml"))? == CONFIG,
+        "the configuration was replaced"
+    );
+    debian
+        .run("dpkg")
+        .args(["--purge", "dfget", "darter"])
+        .output()
+        .await?;
     left_nothing(&debian.root).await
 }
 
 async fn left_nothing(root: &Path) -> Result<()> {
-    let left = Run::new("find").arg(root).args(["-name", "*darter*", "-o", "-name", "*dfget*"]).output().await?;
+    let left = Run::new("find")
+        .arg(root)
+        .args(["-name", "*darter*", "-o", "-name", "*dfget*"])
+        .output()
+        .await?;
     ensure!(left.is_empty(), "after the purge there is still:\n{left}");
     Ok(())
 }
 
 /// Where `cargo xtask package` has put what it made for this machine: beside the folder of the agent's binary.
 fn packages_of(world: &World) -> Result<PathBuf> {
-    let target = world.darter.parent().and_then(Path::parent).context("the agent is in no target directory")?;
-    Ok(target.join("package").join(format!("{}-unknown-linux-musl", std::env::consts::ARCH)))
+    let target = world
+        .darter
+        .parent()
+        .and_then(Path::parent)
+        .context("the agent is in no target directory")?;
+    Ok(target
+        .join("package")
+        .join(format!("{}-unknown-linux-musl", std::env::consts::ARCH)))
 }
 
 fn made(world: &World, name: &str) -> Result<PathBuf> {
     let folder = packages_of(world)?;
-    for entry in fs::read_dir(&folder).context("there are no packages: cargo xtask package makes them")? {
+    for entry in
+        fs::read_dir(&folder).context("there are no packages: cargo xtask package makes them")?
+    {
         let path = entry?.path();
         let file = path.file_name().unwrap_or_default().to_string_lossy();
         if file.starts_with(&format!("{name}_")) && file.ends_with(".deb") {
@@ -152,25 +210,38 @@ fn made(world: &World, name: &str) -> Result<PathBuf> {
 async fn older(world: &World, package: &Path) -> Result<PathBuf> {
     let name = package.file_stem().unwrap_or_default().to_string_lossy();
     let folder = world.directory("older")?.join(&*name);
-    Run::new("dpkg-deb").arg("--raw-extract").arg(package).arg(&folder).output().await?;
+    Run::new("dpkg-deb")
+        .arg("--raw-extract")
+        .arg(package)
+        .arg(&folder)
+        .output()
+        .await?;
     let control = folder.join("DEBIAN/control");
     let text = fs::read_to_string(&control)?;
-    let version =
-        text.lines().find_map(|line| line.strip_prefix("Version: ")).context("a package without a version")?;
+    let version = text
+        .lines()
+        .find_map(|line| line.strip_prefix("Version: "))
+        .context("a package without a version")?;
     fs::write(&control, text.replace(version, OLDER))?;
     pack(&folder).await
 }
 
 async fn pack(folder: &Path) -> Result<PathBuf> {
     let package = folder.with_extension("deb");
-    let build = Run::new("dpkg-deb").args(["--root-owner-group", "-Zgzip", "-z1", "--build"]).arg(folder).arg(&package);
+    let build = Run::new("dpkg-deb")
+        .args(["--root-owner-group", "-Zgzip", "-z1", "--build"])
+        .arg(folder)
+        .arg(&package);
     build.output().await?;
     Ok(package)
 }
 
 /// The size of the image in bytes, and the seconds until the agent in it answers.
 async fn image(world: &World, host: &Host, debian: &Debian) -> Result<(u64, f64)> {
-    fs::copy(packages_of(world)?.join("source/program/darter"), debian.root.join("darter"))?;
+    fs::copy(
+        packages_of(world)?.join("source/program/darter"),
+        debian.root.join("darter"),
+    )?;
     for (name, text) in BUILDERS {
         let program = debian.root.join("usr/local/bin").join(name);
         fs::write(&program, text)?;
@@ -187,14 +258,42 @@ async fn image(world: &World, host: &Host, debian: &Debian) -> Result<(u64, f64)
         .await?;
 
     let docker = Docker::start_configured(world, host, &Etc::new(world, host).await?).await?;
-    docker.command(["import"]).arg(&base).arg(BASE).within(BUILD_DEADLINE).output().await?;
-    let build = docker.command(["build", "--network", "none", "--build-arg", &format!("BUILD_BASE={BASE}")]);
+    docker
+        .command(["import"])
+        .arg(&base)
+        .arg(BASE)
+        .within(BUILD_DEADLINE)
+        .output()
+        .await?;
+    let build = docker.command([
+        "build",
+        "--network",
+        "none",
+        "--build-arg",
+        &format!("BUILD_BASE={BASE}"),
+    ]);
     let build = build.args(["--file", "deploy/image/Dockerfile", "--tag", IMAGE, "."]);
     build.within(BUILD_DEADLINE).output().await?;
-    let bytes = docker.command(["image", "inspect", "--format", "{{.Size}}", IMAGE]).output().await?.trim().parse()?;
+    let bytes = docker
+        .command(["image", "inspect", "--format", "{{.Size}}", IMAGE])
+        .output()
+        .await?
+        .trim()
+        .parse()?;
     ensure!(bytes <= IMAGE_BYTES_MAX, "it has {bytes} bytes");
 
-    let demo = docker.command(["run", "--rm", "--network", "none", IMAGE, "demo", "--agents", "2", "--size", "20MiB"]);
+    let demo = docker.command([
+        "run",
+        "--rm",
+        "--network",
+        "none",
+        IMAGE,
+        "demo",
+        "--agents",
+        "2",
+        "--size",
+        "20MiB",
+    ]);
     demo.within(BUILD_DEADLINE).output().await?;
     let config = base.with_file_name("config.yaml");
     fs::write(&config, AGENT)?;
@@ -202,21 +301,45 @@ async fn image(world: &World, host: &Host, debian: &Debian) -> Result<(u64, f64)
     for _ in 0..STARTS {
         quickest = quickest.min(start(host, &docker, &config).await?);
     }
-    ensure!(quickest <= START_SECONDS_MAX, "it answers after {quickest:.2} s at the earliest");
+    ensure!(
+        quickest <= START_SECONDS_MAX,
+        "it answers after {quickest:.2} s at the earliest"
+    );
     Ok((bytes, quickest))
 }
 
 /// Starts the agent as a pod does, with nothing to write to but its cache.
 async fn start(host: &Host, docker: &Docker, config: &Path) -> Result<f64> {
-    let run = docker.command(["run", "--detach", "--network", "host", "--read-only", "--volume", "/var/lib/darter"]);
-    let run =
-        run.arg("--volume").arg(format!("{}:/etc/darter/config.yaml:ro", config.display())).args([IMAGE, "agent"]);
+    let run = docker.command([
+        "run",
+        "--detach",
+        "--network",
+        "host",
+        "--read-only",
+        "--volume",
+        "/var/lib/darter",
+    ]);
+    let run = run
+        .arg("--volume")
+        .arg(format!("{}:/etc/darter/config.yaml:ro", config.display()))
+        .args([IMAGE, "agent"]);
     let (container, answered) = tokio::try_join!(run.output(), answered(host))?;
     let container = container.trim();
-    let pid = docker.command(["inspect", "--format", "{{.State.Pid}}", container]).output().await?;
-    let pid = pid.trim().parse().ok().and_then(Pid::from_raw).context("the agent has ended")?;
+    let pid = docker
+        .command(["inspect", "--format", "{{.State.Pid}}", container])
+        .output()
+        .await?;
+    let pid = pid
+        .trim()
+        .parse()
+        .ok()
+        .and_then(Pid::from_raw)
+        .context("the agent has ended")?;
     let seconds = answered - cpu::started(pid)?;
-    docker.command(["rm", "--force", "--volumes", container]).output().await?;
+    docker
+        .command(["rm", "--force", "--volumes", container])
+        .output()
+        .await?;
     Ok(seconds)
 }
 
@@ -226,5 +349,7 @@ async fn answered(host: &Host) -> Result<f64> {
         while host.run("curl").args(["-sf", LIVE]).output().await.is_err() {}
         cpu::uptime()
     };
-    timeout(START_DEADLINE, ask).await.context("the agent does not answer")?
+    timeout(START_DEADLINE, ask)
+        .await
+        .context("the agent does not answer")?
 }

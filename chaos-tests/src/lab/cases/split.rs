@@ -29,7 +29,12 @@ pub(super) async fn split(world: &mut World) -> Result<String> {
         Ok(since.elapsed())
     };
     let (finished, ()) = futures_util::future::try_join(finish, reunite).await?;
-    let figures = crowd.judge(&pulls, &image, |_| true, ORIGIN_SHARE_MAX).await?;
+    let figures = crowd
+        .judge(&pulls, &image, |_| true, ORIGIN_SHARE_MAX)
+        .await?;
     let (share, finished) = (share * 100.0, finished.as_secs_f64());
-    Ok(format!("split at {share:.0} % for {} s, all finished {finished:.1} s later: {figures}", SPLIT.as_secs()))
+    Ok(format!(
+        "split at {share:.0} % for {} s, all finished {finished:.1} s later: {figures}",
+        SPLIT.as_secs()
+    ))
 }

@@ -42,17 +42,42 @@ impl Stage {
         let cluster = Cluster::start(world, registry.route(), agents, &Value::Null).await?;
         let image = Image::build(&world.directory("image")?, greeting, layers_bytes)?;
         let name = registry.image(&format!("lab/{greeting}"));
-        let credentials = if access == Access::Password { Credentials::Right } else { Credentials::None };
+        let credentials = if access == Access::Password {
+            Credentials::Right
+        } else {
+            Credentials::None
+        };
         let first = &cluster.agents[0];
-        skopeo::push(world, &first.host, first.route(), credentials, &image, &name).await?;
-        Ok(Self { registry, cluster, image, name, credentials })
+        skopeo::push(
+            world,
+            &first.host,
+            first.route(),
+            credentials,
+            &image,
+            &name,
+        )
+        .await?;
+        Ok(Self {
+            registry,
+            cluster,
+            image,
+            name,
+            credentials,
+        })
     }
 
     /// Pulls with skopeo through several agents at the same moment, and checks every byte.
     pub(super) async fn pull(&self, world: &World, agents: &[Agent]) -> Result<()> {
-        let pulls = agents
-            .iter()
-            .map(|agent| skopeo::pull(world, &agent.host, agent.route(), self.credentials, &self.image, &self.name));
+        let pulls = agents.iter().map(|agent| {
+            skopeo::pull(
+                world,
+                &agent.host,
+                agent.route(),
+                self.credentials,
+                &self.image,
+                &self.name,
+            )
+        });
         try_join_all(pulls).await.map(drop)
     }
 
@@ -101,5 +126,9 @@ impl Stage {
 /// One line of figures.
 pub(super) fn summary(pull: &ColdPull) -> String {
     let mib = pull.image_bytes >> 20;
-    format!("image {mib} MiB, registry {:.3} x, peers {:.3} x a node", pull.registry_share(), pull.peer_share())
+    format!(
+        "image {mib} MiB, registry {:.3} x, peers {:.3} x a node",
+        pull.registry_share(),
+        pull.peer_share()
+    )
 }

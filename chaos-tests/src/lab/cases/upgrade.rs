@@ -42,7 +42,8 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
         agent.stop().await?;
         agent.resume().await?;
         let ca = stage.registry.ca.as_deref();
-        containerds.push(Containerd::start(world, &agent.host, &stage.registry.name, PROXY, ca).await?);
+        containerds
+            .push(Containerd::start(world, &agent.host, &stage.registry.name, PROXY, ca).await?);
     }
     for agent in &stage.cluster.agents[..2 * OF_EACH] {
         agent.host.limit(MEGABITS).await?;
@@ -52,12 +53,23 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
     let before = stage.registry.blob_bytes().await?;
     let mut bytes = 0;
     for victim in 0..AGENTS {
-        let image =
-            Image::build(&world.directory(&format!("image{victim}"))?, &format!("upgrade {victim}"), &LAYERS_BYTES)?;
+        let image = Image::build(
+            &world.directory(&format!("image{victim}"))?,
+            &format!("upgrade {victim}"),
+            &LAYERS_BYTES,
+        )?;
         let name = stage.registry.image(&format!("lab/upgrade{victim}"));
         // Past the agents, or the one that it goes through would have it already.
         let registry = &stage.registry;
-        skopeo::push(world, &registry.host, registry.route(), Credentials::None, &image, &name).await?;
+        skopeo::push(
+            world,
+            &registry.host,
+            registry.route(),
+            Credentials::None,
+            &image,
+            &name,
+        )
+        .await?;
         bytes += image.bytes();
 
         // Another runtime's agent tells when the pulls are in their middle.
@@ -89,9 +101,18 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
 
 /// Restarts an agent in the middle of what another receives.
 async fn restart(witness: &Agent, victim: &mut Agent) -> Result<()> {
-    let received = async || witness.metrics().await.map(|now| now.bytes_from_peers() + now.bytes_from_registry());
+    let received = async || {
+        witness
+            .metrics()
+            .await
+            .map(|now| now.bytes_from_peers() + now.bytes_from_registry())
+    };
     let before = received().await?;
-    let middle = || async { received().await.is_ok_and(|now| now >= before + MIDDLE_BYTES) };
+    let middle = || async {
+        received()
+            .await
+            .is_ok_and(|now| now >= before + MIDDLE_BYTES)
+    };
     wait_for("the middle of a pull", PULL_DEADLINE, middle).await?;
     victim.stop().await?;
     victim.resume().await

@@ -28,29 +28,57 @@ pub(crate) async fn pull(order: &Order) -> Result<Pulled> {
     if order.last_layer_only {
         blobs.drain(1..blobs.len() - 1);
     }
-    let fetches = blobs.into_iter().enumerate().map(|(index, (digest, bytes))| async move {
-        let received = fetch(order, &digest, bytes).await;
-        Ok::<_, anyhow::Error>((index, received.with_context(|| format!("the blob {digest} of {bytes} bytes"))?))
-    });
-    let mut blobs: Vec<_> = stream::iter(fetches).buffer_unordered(BLOBS_AT_ONCE).try_collect().await?;
+    let fetches = blobs
+        .into_iter()
+        .enumerate()
+        .map(|(index, (digest, bytes))| async move {
+            let received = fetch(order, &digest, bytes).await;
+            Ok::<_, anyhow::Error>((
+                index,
+                received.with_context(|| format!("the blob {digest} of {bytes} bytes"))?,
+            ))
+        });
+    let mut blobs: Vec<_> = stream::iter(fetches)
+        .buffer_unordered(BLOBS_AT_ONCE)
+        .try_collect()
+        .await?;
     blobs.sort_by_key(|(index, _)| *index);
-    Ok(Pulled { blobs: blobs.into_iter().map(|(_, received)| received).collect(), began, took: begin.elapsed() })
+    Ok(Pulled {
+        blobs: blobs.into_iter().map(|(_, received)| received).collect(),
+        began,
+        took: begin.elapsed(),
+    })
 }
 
 /// Digests and sizes of config and layers.
 async fn blobs_of(order: &Order) -> Result<Vec<(String, u64)>> {
-    let text = get(order, "manifests", &order.manifest).await?.whole().await?;
+    let text = get(order, "manifests", &order.manifest)
+        .await?
+        .whole()
+        .await?;
     ensure!(sha256(&text) == order.manifest, "another manifest came");
     let parsed: Value = serde_json::from_slice(&text)?;
     let layers = parsed["layers"].as_array().context("no layers")?;
-    let blob = |entry: &Value| Some((entry["digest"].as_str()?.to_owned(), entry["size"].as_u64()?));
-    std::iter::once(&parsed["config"]).chain(layers).map(|entry| blob(entry).context("an odd entry")).collect()
+    let blob = |entry: &Value| {
+        Some((
+            entry["digest"].as_str()?.to_owned(),
+            entry["size"].as_u64()?,
+        ))
+    };
+    std::iter::once(&parsed["config"])
+        .chain(layers)
+        .map(|entry| blob(entry).context("an odd entry"))
+        .collect()
 }
 
 async fn fetch(order: &Order, digest: &str, bytes: u64) -> Result<Received> {
     let mut last = Instant::now();
     let mut body = get(order, "blobs", digest).await?;
-    ensure!(body.left_bytes == bytes, "{} bytes are to come", body.left_bytes);
+    ensure!(
+        body.left_bytes == bytes,
+        "{} bytes are to come",
+        body.left_bytes
+    );
     let mut hash = Sha256::new();
     let (mut first_byte, mut longest_gap) = (None, Duration::ZERO);
     while let Some(chunk) = body.next().await? {
@@ -64,7 +92,12 @@ async fn fetch(order: &Order, digest: &str, bytes: u64) -> Result<Received> {
     }
     let came = format!("sha256:{}", hex(&hash.finalize()));
     ensure!(came == digest, "what came has the digest {came}");
-    Ok(Received { digest: digest.to_owned(), bytes, first_byte: first_byte.unwrap_or_default(), longest_gap })
+    Ok(Received {
+        digest: digest.to_owned(),
+        bytes,
+        first_byte: first_byte.unwrap_or_default(),
+        longest_gap,
+    })
 }
 
 /// Asks the local agent as containerd does, or the registry.
@@ -73,5 +106,9 @@ async fn get(order: &Order, kind: &str, digest: &str) -> Result<Body> {
     if order.direct {
         return Body::get(&order.registry, &path).await;
     }
-    Body::get(PROXY.trim_start_matches("http://"), &format!("{path}?ns={}", order.registry)).await
+    Body::get(
+        PROXY.trim_start_matches("http://"),
+        &format!("{path}?ns={}", order.registry),
+    )
+    .await
 }

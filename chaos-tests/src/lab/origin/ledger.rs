@@ -23,23 +23,38 @@ pub(super) struct Ledger {
 impl Ledger {
     /// Enters a response that is about to begin; the returned index names it.
     pub(super) fn begin(&self, digest: &str, asked: Range<u64>) -> usize {
-        let mut all = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self
+            .responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let responses = all.entry(digest.to_owned()).or_default();
-        responses.push(Response { asked, sent_bytes: 0 });
+        responses.push(Response {
+            asked,
+            sent_bytes: 0,
+        });
         responses.len() - 1
     }
 
     /// Adds to what a response has sent.
     pub(super) fn add(&self, digest: &str, index: usize, bytes: u64) {
-        let mut all = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(response) = all.get_mut(digest).and_then(|responses| responses.get_mut(index)) {
+        let mut all = self
+            .responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(response) = all
+            .get_mut(digest)
+            .and_then(|responses| responses.get_mut(index))
+        {
             response.sent_bytes += bytes;
         }
     }
 
     /// All responses so far.
     pub(super) fn read(&self) -> BTreeMap<String, Vec<Response>> {
-        self.responses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 
@@ -57,7 +72,11 @@ pub(crate) struct Coverage {
 impl Coverage {
     /// Of one blob's responses.
     pub(crate) fn of(responses: &[Response]) -> Self {
-        let mut spans: Vec<Range<u64>> = responses.iter().map(Response::span).filter(|span| !span.is_empty()).collect();
+        let mut spans: Vec<Range<u64>> = responses
+            .iter()
+            .map(Response::span)
+            .filter(|span| !span.is_empty())
+            .collect();
         spans.sort_by_key(|span| span.start);
         let (mut distinct_bytes, mut reached) = (0, 0);
         for span in &spans {
@@ -65,7 +84,11 @@ impl Coverage {
             reached = reached.max(span.end);
         }
         let sent_bytes = spans.iter().map(|span| span.end - span.start).sum();
-        Self { sent_bytes, distinct_bytes, responses: spans.len() }
+        Self {
+            sent_bytes,
+            distinct_bytes,
+            responses: spans.len(),
+        }
     }
 
     /// Bytes that were sent although they had been sent before.
@@ -91,13 +114,27 @@ mod tests {
     use super::*;
 
     fn response(start: u64, end: u64, sent_bytes: u64) -> Response {
-        Response { asked: start..end, sent_bytes }
+        Response {
+            asked: start..end,
+            sent_bytes,
+        }
     }
 
     #[test]
     fn overlaps_count_as_sent_again() {
-        let covered = Coverage::of(&[response(10, 20, 10), response(0, 15, 12), response(40, 50, 0)]);
-        assert_eq!(covered, Coverage { sent_bytes: 22, distinct_bytes: 20, responses: 2 });
+        let covered = Coverage::of(&[
+            response(10, 20, 10),
+            response(0, 15, 12),
+            response(40, 50, 0),
+        ]);
+        assert_eq!(
+            covered,
+            Coverage {
+                sent_bytes: 22,
+                distinct_bytes: 20,
+                responses: 2
+            }
+        );
         assert_eq!(covered.again_bytes(), 2);
     }
 

@@ -37,12 +37,21 @@ struct Shared {
 
 /// Serves the layout in `dir` until the process ends.
 pub(crate) async fn serve(listen: SocketAddr, dir: &Path) -> Result<()> {
-    let shared = Arc::new(Shared { content: load(dir)?, ledger: Ledger::default() });
-    let socket = if listen.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let shared = Arc::new(Shared {
+        content: load(dir)?,
+        ledger: Ledger::default(),
+    });
+    let socket = if listen.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     socket.set_reuseaddr(true)?;
     // Accepted connections inherit it.
     socket.set_send_buffer_size(SEND_BUFFER_BYTES)?;
-    socket.bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
+    socket
+        .bind(listen)
+        .with_context(|| format!("cannot listen on {listen}"))?;
     let listener = socket.listen(BACKLOG)?;
     server::serve(listener, move |request, _| answer(&shared, request)).await
 }
@@ -55,8 +64,13 @@ fn load(dir: &Path) -> Result<BTreeMap<String, Bytes>> {
         content.insert(name, Bytes::from(fs::read(entry.path())?));
     }
     let index: serde_json::Value = serde_json::from_slice(&fs::read(dir.join("index.json"))?)?;
-    let digest = index["manifests"][0]["digest"].as_str().context("an index without a manifest")?;
-    let manifest = content.get(digest).cloned().context("a manifest that is not there")?;
+    let digest = index["manifests"][0]["digest"]
+        .as_str()
+        .context("an index without a manifest")?;
+    let manifest = content
+        .get(digest)
+        .cloned()
+        .context("a manifest that is not there")?;
     content.insert("latest".to_owned(), manifest);
     Ok(content)
 }
@@ -64,7 +78,10 @@ fn load(dir: &Path) -> Result<BTreeMap<String, Bytes>> {
 fn answer(shared: &Shared, request: &Request<Incoming>) -> Response<Counted> {
     let path = request.uri().path();
     if path == LEDGER_PATH {
-        return whole(StatusCode::OK, Bytes::from(serde_json::json!(shared.ledger.read()).to_string()));
+        return whole(
+            StatusCode::OK,
+            Bytes::from(serde_json::json!(shared.ledger.read()).to_string()),
+        );
     }
     if path == "/v2/" {
         return whole(StatusCode::OK, Bytes::from_static(b"{}"));
@@ -73,8 +90,13 @@ fn answer(shared: &Shared, request: &Request<Incoming>) -> Response<Counted> {
         return whole(StatusCode::METHOD_NOT_ALLOWED, Bytes::new());
     }
     let mut segments = path.rsplit('/');
-    let (name, kind) = (segments.next().unwrap_or_default(), segments.next().unwrap_or_default());
-    let Some(content) = shared.content.get(name) else { return whole(StatusCode::NOT_FOUND, Bytes::new()) };
+    let (name, kind) = (
+        segments.next().unwrap_or_default(),
+        segments.next().unwrap_or_default(),
+    );
+    let Some(content) = shared.content.get(name) else {
+        return whole(StatusCode::NOT_FOUND, Bytes::new());
+    };
     match kind {
         "manifests" => manifest(request, content),
         "blobs" => blob(shared, request, name, content),
@@ -85,9 +107,16 @@ fn answer(shared: &Shared, request: &Request<Incoming>) -> Response<Counted> {
 
 fn manifest(request: &Request<Incoming>, content: &Bytes) -> Response<Counted> {
     let parsed: serde_json::Value = serde_json::from_slice(content).unwrap_or_default();
-    let media_type = parsed["mediaType"].as_str().unwrap_or("application/json").parse();
+    let media_type = parsed["mediaType"]
+        .as_str()
+        .unwrap_or("application/json")
+        .parse();
     let length = content.len();
-    let body = if request.method() == Method::HEAD { Bytes::new() } else { content.clone() };
+    let body = if request.method() == Method::HEAD {
+        Bytes::new()
+    } else {
+        content.clone()
+    };
     let mut response = whole(StatusCode::OK, body);
     response.headers_mut().insert(CONTENT_LENGTH, length.into());
     if let Ok(media_type) = media_type {
@@ -96,9 +125,17 @@ fn manifest(request: &Request<Incoming>, content: &Bytes) -> Response<Counted> {
     response
 }
 
-fn blob(shared: &Shared, request: &Request<Incoming>, digest: &str, content: &Bytes) -> Response<Counted> {
+fn blob(
+    shared: &Shared,
+    request: &Request<Incoming>,
+    digest: &str,
+    content: &Bytes,
+) -> Response<Counted> {
     let length = content.len() as u64;
-    let range = request.headers().get(RANGE).and_then(|value| value.to_str().ok());
+    let range = request
+        .headers()
+        .get(RANGE)
+        .and_then(|value| value.to_str().ok());
     let (status, range) = match range.map(|range| parse_range(range, length)) {
         None => (StatusCode::OK, 0..length),
         Some(Some(range)) => (StatusCode::PARTIAL_CONTENT, range),
@@ -109,7 +146,11 @@ fn blob(shared: &Shared, request: &Request<Incoming>, digest: &str, content: &By
         let index = shared.ledger.begin(digest, range.clone());
         let bytes = content.slice(range.start as usize..range.end as usize);
         let entry = Some((shared.ledger.clone(), digest.to_owned(), index));
-        *response.body_mut() = Counted { bytes, entry, is_measured: true };
+        *response.body_mut() = Counted {
+            bytes,
+            entry,
+            is_measured: true,
+        };
     }
     let headers = response.headers_mut();
     headers.insert(CONTENT_LENGTH, (range.end - range.start).into());
@@ -125,7 +166,12 @@ fn blob(shared: &Shared, request: &Request<Incoming>, digest: &str, content: &By
 }
 
 /// The same bytes from a server that does not say how many there are, and gives no parts.
-fn stream(shared: &Shared, request: &Request<Incoming>, digest: &str, content: &Bytes) -> Response<Counted> {
+fn stream(
+    shared: &Shared,
+    request: &Request<Incoming>,
+    digest: &str,
+    content: &Bytes,
+) -> Response<Counted> {
     let mut response = whole(StatusCode::OK, Bytes::new());
     let body = response.body_mut();
     body.is_measured = false;
@@ -152,7 +198,11 @@ fn parse_range(range: &str, length: u64) -> Option<Range<u64>> {
 }
 
 fn whole(status: StatusCode, bytes: Bytes) -> Response<Counted> {
-    let mut response = Response::new(Counted { bytes, entry: None, is_measured: true });
+    let mut response = Response::new(Counted {
+        bytes,
+        entry: None,
+        is_measured: true,
+    });
     *response.status_mut() = status;
     response
 }
@@ -169,7 +219,10 @@ impl Body for Counted {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         if self.bytes.is_empty() {
             return Poll::Ready(None);
         }
@@ -182,7 +235,11 @@ impl Body for Counted {
     }
 
     fn size_hint(&self) -> SizeHint {
-        if self.is_measured { SizeHint::with_exact(self.bytes.len() as u64) } else { SizeHint::default() }
+        if self.is_measured {
+            SizeHint::with_exact(self.bytes.len() as u64)
+        } else {
+            SizeHint::default()
+        }
     }
 }
 

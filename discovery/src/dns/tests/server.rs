@@ -49,7 +49,10 @@ impl Zone {
                 IpAddr::V6(ip) => RData::AAAA(ip.into()),
             };
             let record = Record::from_rdata(name.clone(), ttl, data);
-            self.records.entry((name.clone(), record.record_type())).or_default().push(record);
+            self.records
+                .entry((name.clone(), record.record_type()))
+                .or_default()
+                .push(record);
         }
     }
 
@@ -60,7 +63,10 @@ impl Zone {
             let data = SRV::new(0, 0, *port, Name::from_ascii(target).unwrap());
             Record::from_rdata(name.clone(), ttl, RData::SRV(data))
         };
-        self.records.insert((name.clone(), RecordType::SRV), targets.iter().map(record).collect());
+        self.records.insert(
+            (name.clone(), RecordType::SRV),
+            targets.iter().map(record).collect(),
+        );
     }
 
     /// What does not fit is left out, and the answer says so, over TCP as well: so CoreDNS does it.
@@ -71,19 +77,34 @@ impl Zone {
         let mut answer = Message::response(question.metadata.id, question.metadata.op_code);
         answer.metadata.recursion_available = true;
         answer.add_query(query.clone());
-        let refused = self.refused.as_ref().is_some_and(|refused| name.to_string().starts_with(refused));
+        let refused = self
+            .refused
+            .as_ref()
+            .is_some_and(|refused| name.to_string().starts_with(refused));
         match self.mood {
             Mood::Silent => return None,
             Mood::Fails(code) => answer.metadata.response_code = code,
             Mood::Answers if refused => answer.metadata.response_code = ResponseCode::Refused,
             Mood::Answers => {
-                let found = self.records.get(&(name.clone(), query.query_type())).cloned().unwrap_or_default();
+                let found = self
+                    .records
+                    .get(&(name.clone(), query.query_type()))
+                    .cloned()
+                    .unwrap_or_default();
                 let exists = self.records.keys().any(|(known, _)| *known == name);
-                answer.metadata.response_code = if exists { ResponseCode::NoError } else { ResponseCode::NXDomain };
+                answer.metadata.response_code = if exists {
+                    ResponseCode::NoError
+                } else {
+                    ResponseCode::NXDomain
+                };
                 for record in found {
                     if let (RData::SRV(srv), true) = (&record.data, self.brings_along) {
                         for kind in [RecordType::A, RecordType::AAAA] {
-                            let along = self.records.get(&(srv.target.clone(), kind)).cloned().unwrap_or_default();
+                            let along = self
+                                .records
+                                .get(&(srv.target.clone(), kind))
+                                .cloned()
+                                .unwrap_or_default();
                             answer.add_additionals(along);
                         }
                     }
@@ -128,7 +149,11 @@ impl Server {
         let mut tasks = JoinSet::new();
         tasks.spawn(serve_udp(udp, zone.clone()));
         tasks.spawn(serve_tcp(tcp, zone.clone()));
-        Self { address, zone, _tasks: tasks }
+        Self {
+            address,
+            zone,
+            _tasks: tasks,
+        }
     }
 
     pub(crate) fn zone(&self) -> std::sync::MutexGuard<'_, Zone> {
@@ -139,7 +164,9 @@ impl Server {
 async fn serve_udp(socket: UdpSocket, zone: Arc<Mutex<Zone>>) {
     let mut buffer = [0; 4096];
     while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-        let Ok(question) = Message::from_vec(&buffer[..length]) else { continue };
+        let Ok(question) = Message::from_vec(&buffer[..length]) else {
+            continue;
+        };
         let answer = zone.lock().unwrap().answer(&question, UDP_BYTES_MAX);
         if let Some(answer) = answer {
             let _ = socket.send_to(&answer, from).await;
@@ -157,7 +184,9 @@ async fn serve_tcp(listener: TcpListener, zone: Arc<Mutex<Zone>>) {
                 if stream.read_exact(&mut bytes).await.is_err() {
                     return;
                 }
-                let Ok(question) = Message::from_vec(&bytes) else { return };
+                let Ok(question) = Message::from_vec(&bytes) else {
+                    return;
+                };
                 let answer = {
                     let mut zone = zone.lock().unwrap();
                     zone.over_tcp += 1;

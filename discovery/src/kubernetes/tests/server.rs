@@ -42,7 +42,9 @@ pub(crate) struct Asked {
 
 impl Asked {
     pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
-        self.query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+        self.query
+            .split('&')
+            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
     }
 
     pub(crate) fn is_watch(&self) -> bool {
@@ -78,11 +80,18 @@ impl State {
     }
 
     pub(crate) fn lists(&self) -> usize {
-        self.asked.iter().filter(|asked| !asked.is_watch() && asked.parameter("continue").is_none()).count()
+        self.asked
+            .iter()
+            .filter(|asked| !asked.is_watch() && asked.parameter("continue").is_none())
+            .count()
     }
 
     pub(crate) fn watches(&self) -> Vec<Asked> {
-        self.asked.iter().filter(|asked| asked.is_watch()).cloned().collect()
+        self.asked
+            .iter()
+            .filter(|asked| asked.is_watch())
+            .cloned()
+            .collect()
     }
 }
 
@@ -121,7 +130,13 @@ impl Server {
         let mut tasks = JoinSet::new();
         tasks.spawn(serve(listener, state.clone(), changes.clone()));
         let dir = tempfile::tempdir().unwrap();
-        Self { state, changes, dir, address, _tasks: tasks }
+        Self {
+            state,
+            changes,
+            dir,
+            address,
+            _tasks: tasks,
+        }
     }
 
     /// A file that says how this server is reached.
@@ -147,8 +162,19 @@ impl Server {
         state.version += 1;
         object["metadata"]["name"] = json!(name);
         object["metadata"]["resourceVersion"] = json!(state.version.to_string());
-        let kind = if state.objects.insert(name.to_owned(), object.clone()).is_some() { "MODIFIED" } else { "ADDED" };
-        push(&mut state, json!({"type": kind, "object": object}).to_string());
+        let kind = if state
+            .objects
+            .insert(name.to_owned(), object.clone())
+            .is_some()
+        {
+            "MODIFIED"
+        } else {
+            "ADDED"
+        };
+        push(
+            &mut state,
+            json!({"type": kind, "object": object}).to_string(),
+        );
         self.changed(state);
     }
 
@@ -161,7 +187,10 @@ impl Server {
         state.version += 1;
         let mut object = state.objects.remove(name).unwrap();
         object["metadata"]["resourceVersion"] = json!(state.version.to_string());
-        push(&mut state, json!({"type": "DELETED", "object": object}).to_string());
+        push(
+            &mut state,
+            json!({"type": "DELETED", "object": object}).to_string(),
+        );
         self.changed(state);
     }
 
@@ -171,7 +200,10 @@ impl Server {
         state.version += versions;
         let object = json!({"kind": "EndpointSlice", "apiVersion": "discovery.k8s.io/v1",
             "metadata": {"resourceVersion": state.version.to_string()}});
-        push(&mut state, json!({"type": "BOOKMARK", "object": object}).to_string());
+        push(
+            &mut state,
+            json!({"type": "BOOKMARK", "object": object}).to_string(),
+        );
         self.changed(state);
     }
 
@@ -209,14 +241,20 @@ fn push(state: &mut State, line: String) {
     state.history.push((state.version, line));
 }
 
-async fn serve(listener: TcpListener, state: Arc<Mutex<State>>, changes: watch::Sender<(u64, u64)>) {
+async fn serve(
+    listener: TcpListener,
+    state: Arc<Mutex<State>>,
+    changes: watch::Sender<(u64, u64)>,
+) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
         let (state, changes) = (state.clone(), changes.clone());
         connections.spawn(async move {
             let service = service_fn(|request| answer(request, state.clone(), changes.clone()));
             // Broken off on purpose, or by the client.
-            let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+            let _ = hyper::server::conn::http1::Builder::new()
+                .serve_connection(TokioIo::new(stream), service)
+                .await;
         });
     }
 }
@@ -234,13 +272,19 @@ async fn answer(
     };
     let patch = (request.method() == hyper::Method::PATCH).then_some(request.into_body());
     let patch = match patch {
-        Some(body) => Some(serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap()),
+        Some(body) => {
+            Some(serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap())
+        }
         None => None,
     };
     let fault = {
         let mut state = state.lock().unwrap();
         state.asked.push(asked.clone());
-        if asked.is_watch() { state.watch_faults.pop_front() } else { state.list_faults.pop_front() }
+        if asked.is_watch() {
+            state.watch_faults.pop_front()
+        } else {
+            state.list_faults.pop_front()
+        }
     };
     match fault {
         Some(Fault::Status(code)) => return Ok(whole(code, status(code).to_string())),
@@ -256,7 +300,10 @@ async fn answer(
                 return Ok(whole(code, status(code).to_string()));
             }
             let node = state.objects.get(node);
-            return Ok(node.map_or_else(|| whole(404, status(404).to_string()), |node| whole(200, node.to_string())));
+            return Ok(node.map_or_else(
+                || whole(404, status(404).to_string()),
+                |node| whole(200, node.to_string()),
+            ));
         }
         let (answer, bytes) = list(&asked, &state);
         state.bytes += bytes;
@@ -269,7 +316,10 @@ async fn answer(
     };
     Ok(match (expired, in_stream) {
         (true, false) => whole(410, status(410).to_string()),
-        (true, true) => whole(200, format!("{}\n", json!({"type": "ERROR", "object": status(410)}))),
+        (true, true) => whole(
+            200,
+            format!("{}\n", json!({"type": "ERROR", "object": status(410)})),
+        ),
         (false, _) => follow(since, state, changes.subscribe()),
     })
 }
@@ -278,7 +328,9 @@ async fn answer(
 fn change(state: &mut State, name: &str, patch: &Value) -> u16 {
     state.version += 1;
     let version = json!(state.version.to_string());
-    let Some(node) = state.objects.get_mut(name) else { return 404 };
+    let Some(node) = state.objects.get_mut(name) else {
+        return 404;
+    };
     if patch["metadata"]["resourceVersion"] != node["metadata"]["resourceVersion"] {
         return 409;
     }
@@ -288,15 +340,20 @@ fn change(state: &mut State, name: &str, patch: &Value) -> u16 {
 }
 
 fn list(asked: &Asked, state: &State) -> (Answer, usize) {
-    let from: usize = asked.parameter("continue").map_or(0, |token| token.parse().unwrap());
-    let limit: usize = asked.parameter("limit").map_or(usize::MAX, |limit| limit.parse().unwrap());
+    let from: usize = asked
+        .parameter("continue")
+        .map_or(0, |token| token.parse().unwrap());
+    let limit: usize = asked
+        .parameter("limit")
+        .map_or(usize::MAX, |limit| limit.parse().unwrap());
     let limit = limit.min(state.page_max);
     let items: Vec<_> = state.objects.values().skip(from).take(limit).collect();
     let mut metadata = json!({"resourceVersion": state.version.to_string()});
     if from + items.len() < state.objects.len() {
         metadata["continue"] = json!((from + items.len()).to_string());
     }
-    let list = json!({"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": items}).to_string();
+    let list = json!({"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": items})
+        .to_string();
     let bytes = list.len();
     (whole(200, list), bytes)
 }
@@ -313,14 +370,23 @@ impl Watching {
 
 impl Drop for Watching {
     fn drop(&mut self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).watching -= 1;
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .watching -= 1;
     }
 }
 
 /// The lines after a version, as they come, until the watch is cut.
 fn follow(since: u64, state: Arc<Mutex<State>>, changes: watch::Receiver<(u64, u64)>) -> Answer {
     let cuts = changes.borrow().1;
-    let start = state.lock().unwrap().history.iter().take_while(|(version, _)| *version <= since).count();
+    let start = state
+        .lock()
+        .unwrap()
+        .history
+        .iter()
+        .take_while(|(version, _)| *version <= since)
+        .count();
     let watching = Watching::new(state.clone());
     let lines = stream::unfold((start, false), move |(at, ended)| {
         let _while_somebody_listens = &watching;
@@ -340,7 +406,10 @@ fn follow(since: u64, state: Arc<Mutex<State>>, changes: watch::Receiver<(u64, u
                 };
                 if let Some((_, line)) = next {
                     state.lock().unwrap().bytes += line.len() + 1;
-                    return Some((Ok(Frame::data(Bytes::from(format!("{line}\n")))), (at + 1, false)));
+                    return Some((
+                        Ok(Frame::data(Bytes::from(format!("{line}\n")))),
+                        (at + 1, false),
+                    ));
                 }
                 if changes.changed().await.is_err() {
                     return None;
@@ -352,12 +421,20 @@ fn follow(since: u64, state: Arc<Mutex<State>>, changes: watch::Receiver<(u64, u
 }
 
 fn status(code: u16) -> Value {
-    let reason = if code == 410 { "Expired" } else { "InternalError" };
+    let reason = if code == 410 {
+        "Expired"
+    } else {
+        "InternalError"
+    };
     json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "code": code, "reason": reason,
         "message": "as the test says"})
 }
 
 fn whole(code: u16, body: String) -> Answer {
     let body = Full::new(Bytes::from(body)).map_err(|never| match never {});
-    Response::builder().status(code).header("content-type", "application/json").body(body.boxed_unsync()).unwrap()
+    Response::builder()
+        .status(code)
+        .header("content-type", "application/json")
+        .body(body.boxed_unsync())
+        .unwrap()
 }

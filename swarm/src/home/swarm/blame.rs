@@ -56,17 +56,31 @@ impl Swarm {
     }
 
     /// Notes that `culprit` has failed `victim`; `silent` if that is all there is to say.
-    pub(in crate::home) fn blame(&mut self, culprit: NodeId, victim: NodeId, silent: bool, now: Instant) {
+    pub(in crate::home) fn blame(
+        &mut self,
+        culprit: NodeId,
+        victim: NodeId,
+        silent: bool,
+        now: Instant,
+    ) {
         if let Some(member) = self.members.get_mut(&culprit) {
-            member.blamed_by.retain(|_, complaint| complaint.is_fresh(now));
+            member
+                .blamed_by
+                .retain(|_, complaint| complaint.is_fresh(now));
             // It is silent to the same member again, though not to this home: there is something between the two.
             let again = |before: &Complaint| !before.silent || member.heard > Some(before.at);
             let silent = silent && !member.blamed_by.get(&victim).is_some_and(again);
-            let oldest = member.blamed_by.iter().min_by_key(|(_, complaint)| complaint.at).map(|(victim, _)| *victim);
+            let oldest = member
+                .blamed_by
+                .iter()
+                .min_by_key(|(_, complaint)| complaint.at)
+                .map(|(victim, _)| *victim);
             if let Some(oldest) = oldest.filter(|_| member.blamed_by.len() >= COMPLAINTS_MAX) {
                 member.blamed_by.remove(&oldest);
             }
-            member.blamed_by.insert(victim, Complaint { at: now, silent });
+            member
+                .blamed_by
+                .insert(victim, Complaint { at: now, silent });
             self.suspects.insert(culprit);
             if self.shunned(now).contains(&culprit) {
                 self.leases.release_all(culprit);
@@ -76,9 +90,17 @@ impl Swarm {
 
     /// Takes pieces off a member's list; false once that was done for too many.
     fn withdraw(&mut self, node: NodeId, pieces: &[PieceRange]) -> bool {
-        let Some(have) = self.members.get_mut(&node).and_then(|member| member.have.as_mut()) else { return true };
+        let Some(have) = self
+            .members
+            .get_mut(&node)
+            .and_then(|member| member.have.as_mut())
+        else {
+            return true;
+        };
         let total = have.pieces();
-        let pieces = pieces.iter().flat_map(|run| run.iter().take_while(|piece| piece.0 < total));
+        let pieces = pieces
+            .iter()
+            .flat_map(|run| run.iter().take_while(|piece| piece.0 < total));
         for piece in pieces.take(total as usize) {
             if self.denied > total / DENIED_SHARE {
                 return false;
@@ -95,11 +117,18 @@ impl Swarm {
     /// holders of a piece are counted, and these subtracted, instead of looking at a thousand members.
     pub(super) fn distrusted(&self, asker: NodeId, now: Instant) -> BTreeSet<NodeId> {
         let failed_asker = |node: &&NodeId| {
-            let complaint = self.members.get(*node).and_then(|member| member.blamed_by.get(&asker));
+            let complaint = self
+                .members
+                .get(*node)
+                .and_then(|member| member.blamed_by.get(&asker));
             complaint.is_some_and(|complaint| complaint.is_fresh(now))
         };
         let failing = self.suspects.iter().filter(failed_asker).copied();
-        self.shunned(now).into_iter().chain(failing).chain([asker]).collect()
+        self.shunned(now)
+            .into_iter()
+            .chain(failing)
+            .chain([asker])
+            .collect()
     }
 
     /// The members that nobody is sent to, because they failed several.
@@ -108,11 +137,21 @@ impl Swarm {
             return BTreeSet::new();
         }
         // If only one member is left that could complain, its word is enough.
-        let askers = self.members.values().filter(|member| !member.is_complete()).take(BLAME_QUORUM).count();
+        let askers = self
+            .members
+            .values()
+            .filter(|member| !member.is_complete())
+            .take(BLAME_QUORUM)
+            .count();
         let failed_many = |node: &&NodeId| {
-            let Some(member) = self.members.get(*node) else { return false };
-            let alive = member.heard.is_some_and(|heard| !self.leases.is_silence(**node, heard, now));
-            let counts = |complaint: &&Complaint| complaint.is_fresh(now) && !(complaint.silent && alive);
+            let Some(member) = self.members.get(*node) else {
+                return false;
+            };
+            let alive = member
+                .heard
+                .is_some_and(|heard| !self.leases.is_silence(**node, heard, now));
+            let counts =
+                |complaint: &&Complaint| complaint.is_fresh(now) && !(complaint.silent && alive);
             member.blamed_by.values().filter(counts).count() >= askers.max(1)
         };
         self.suspects.iter().filter(failed_many).copied().collect()
@@ -121,7 +160,11 @@ impl Swarm {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test needs some instant to start at")]
+    #![allow(
+        clippy::disallowed_methods,
+        clippy::unwrap_used,
+        reason = "a test needs some instant to start at"
+    )]
 
     use std::time::Duration;
 

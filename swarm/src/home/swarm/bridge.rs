@@ -73,7 +73,10 @@ impl Bridge {
     pub(super) fn claims(&self, piece: PieceIndex, now: Instant) -> bool {
         let since = self.claimed.get(piece.0 as usize).copied().flatten();
         since.is_some_and(|since| now.saturating_duration_since(since) < times::STALE)
-            && self.rivals.values().any(|rival| rival.speaks(now) && rival.claims.contains(piece))
+            && self
+                .rivals
+                .values()
+                .any(|rival| rival.speaks(now) && rival.claims.contains(piece))
     }
 
     /// Members of other homes for `node` to meet, the same ones each time. They come beside its neighbours, so that whoever makes up
@@ -81,7 +84,10 @@ impl Bridge {
     pub(super) fn strangers(&self, node: NodeId, fit: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let mut strangers = Vec::new();
         for rival in self.rivals.values() {
-            let ring = rival.members.range(node..).chain(rival.members.range(..node));
+            let ring = rival
+                .members
+                .range(node..)
+                .chain(rival.members.range(..node));
             strangers.extend(ring.filter(|other| fit(other)).take(FOREIGN).copied());
         }
         strangers.truncate(FOREIGN_MAX);
@@ -114,7 +120,10 @@ impl Bridge {
             last.is_none_or(|last| now.saturating_duration_since(last) >= pause)
         };
         let tell = |(node, told): (&NodeId, &mut Told)| {
-            *told = Told { at: Some(now), vain: told.vain + 1 };
+            *told = Told {
+                at: Some(now),
+                vain: told.vain + 1,
+            };
             *node
         };
         self.ranked.iter_mut().filter(due).map(tell).collect()
@@ -125,7 +134,10 @@ impl Swarm {
     /// Whether somebody is getting the task by this home.
     fn acts(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last_used) < times::TIMEOUT
-            && self.members.values().any(|member| member.registered && !member.is_complete())
+            && self
+                .members
+                .values()
+                .any(|member| member.registered && !member.is_complete())
     }
 
     /// What is to be told to whom. `rank` gives the members in rank, without this one.
@@ -137,61 +149,119 @@ impl Swarm {
         if !self.acts(now) {
             return Vec::new();
         }
-        if self.bridge.ranked_at.is_none_or(|at| now.saturating_duration_since(at) >= times::PAUSE) {
+        if self
+            .bridge
+            .ranked_at
+            .is_none_or(|at| now.saturating_duration_since(at) >= times::PAUSE)
+        {
             self.bridge.ranked_at = Some(now);
             let before = std::mem::take(&mut self.bridge.ranked);
             let told = |node: NodeId| (node, before.get(&node).copied().unwrap_or_default());
-            self.bridge.ranked = rank().into_iter().take(self.tuning.homes_told).map(told).collect();
+            self.bridge.ranked = rank()
+                .into_iter()
+                .take(self.tuning.homes_told)
+                .map(told)
+                .collect();
         }
         let due = self.bridge.due(now);
-        due.into_iter().filter_map(|node| Some((node, self.tell(node, now)?))).collect()
+        due.into_iter()
+            .filter_map(|node| Some((node, self.tell(node, now)?)))
+            .collect()
     }
 
     /// What this home has to tell to another one.
     fn tell(&mut self, to: NodeId, now: Instant) -> Option<HomeNews> {
         let geometry = self.geometry?;
         let mut held = Bitmap::new(geometry.pieces());
-        for (piece, _) in (0..).zip(&self.holders).filter(|(_, holders)| **holders > 0) {
+        for (piece, _) in (0..)
+            .zip(&self.holders)
+            .filter(|(_, holders)| **holders > 0)
+        {
             held.insert(PieceIndex(piece));
         }
         let mut open = Bitmap::new(geometry.pieces());
         self.leases.open().for_each(|run| open.add_all(run));
-        let first = self.bridge.named.unwrap_or(NodeId::from_bytes([0; NodeId::BYTES]));
-        let ring = self.members.range(first..).chain(self.members.range(..first));
-        let names = ring.filter(|(_, member)| member.registered).map(|(node, _)| *node);
+        let first = self
+            .bridge
+            .named
+            .unwrap_or(NodeId::from_bytes([0; NodeId::BYTES]));
+        let ring = self
+            .members
+            .range(first..)
+            .chain(self.members.range(..first));
+        let names = ring
+            .filter(|(_, member)| member.registered)
+            .map(|(node, _)| *node);
         let mut members: Vec<NodeId> = names.take(NAMES_MAX + 1).collect();
-        self.bridge.named = if members.len() > NAMES_MAX { members.pop() } else { None };
-        let told = |(home, rival): &(&NodeId, &Rival)| **home != to && rival.itself && rival.speaks(now);
-        let others =
-            self.bridge.rivals.iter().filter(told).map(|(home, rival)| (*home, rival.claims.clone())).collect();
-        Some(HomeNews { task: self.task, geometry, held, lent: PieceRange::gather(open.iter()), members, others })
+        self.bridge.named = if members.len() > NAMES_MAX {
+            members.pop()
+        } else {
+            None
+        };
+        let told =
+            |(home, rival): &(&NodeId, &Rival)| **home != to && rival.itself && rival.speaks(now);
+        let others = self
+            .bridge
+            .rivals
+            .iter()
+            .filter(told)
+            .map(|(home, rival)| (*home, rival.claims.clone()))
+            .collect();
+        Some(HomeNews {
+            task: self.task,
+            geometry,
+            held,
+            lent: PieceRange::gather(open.iter()),
+            members,
+            others,
+        })
     }
 
     /// Another home has told what it knows, by itself or since it was told; says whether there is a home here that it concerns.
-    pub(in crate::home) fn hear(&mut self, from: NodeId, me: NodeId, news: HomeNews, now: Instant) -> bool {
+    pub(in crate::home) fn hear(
+        &mut self,
+        from: NodeId,
+        me: NodeId,
+        news: HomeNews,
+        now: Instant,
+    ) -> bool {
         let total = self.holders.len();
         let fits = self.geometry == Some(news.geometry) && news.held.pieces() as usize == total;
         if !fits || !self.acts(now) || !self.bridge.listens_to(from, now) {
             return false;
         }
         let (mut claims, held) = (news.held.clone(), news.held);
-        let lent = news.lent.iter().flat_map(|run| run.iter().take_while(|piece| (piece.0 as usize) < total));
+        let lent = news
+            .lent
+            .iter()
+            .flat_map(|run| run.iter().take_while(|piece| (piece.0 as usize) < total));
         for piece in lent.take(total) {
             claims.insert(piece);
         }
         self.leave_to(from, claims, &held, me, true, now);
-        self.leases.left_by(&news.members[..news.members.len().min(NAMES_MAX)], now);
+        self.leases
+            .left_by(&news.members[..news.members.len().min(NAMES_MAX)], now);
         let bridge = &mut self.bridge;
         if let Some(told) = bridge.ranked.get_mut(&from) {
             told.vain = 0;
         }
         if let Some(rival) = bridge.rivals.get_mut(&from) {
             let room = STRANGERS_KEPT.saturating_sub(rival.members.len());
-            rival.members.extend(news.members.into_iter().take(NAMES_MAX.min(room)));
+            rival
+                .members
+                .extend(news.members.into_iter().take(NAMES_MAX.min(room)));
         }
         for (other, claims) in news.others.into_iter().take(RIVALS_MAX) {
-            let heard = self.bridge.rivals.get(&other).is_some_and(|rival| rival.itself && rival.speaks(now));
-            if other != me && !heard && claims.pieces() as usize == total && self.bridge.listens_to(other, now) {
+            let heard = self
+                .bridge
+                .rivals
+                .get(&other)
+                .is_some_and(|rival| rival.itself && rival.speaks(now));
+            if other != me
+                && !heard
+                && claims.pieces() as usize == total
+                && self.bridge.listens_to(other, now)
+            {
                 let none = Bitmap::new(claims.pieces());
                 self.leave_to(other, claims, &none, me, false, now);
             }
@@ -200,7 +270,15 @@ impl Swarm {
     }
 
     /// Leaves to another home what its members hold or fetch. What they are known to hold is among the `claims`.
-    fn leave_to(&mut self, home: NodeId, claims: Bitmap, held: &Bitmap, me: NodeId, itself: bool, now: Instant) {
+    fn leave_to(
+        &mut self,
+        home: NodeId,
+        claims: Bitmap,
+        held: &Bitmap,
+        me: NodeId,
+        itself: bool,
+        now: Instant,
+    ) {
         let bridge = &mut self.bridge;
         bridge.claimed.resize(self.holders.len(), None);
         let mut new = Bitmap::new(claims.pieces());
@@ -219,8 +297,20 @@ impl Swarm {
             // If it is lent here as well, that was before either knew.
             self.leases.leave(&new, held);
         }
-        let members = bridge.rivals.remove(&home).map(|rival| rival.members).unwrap_or_default();
-        bridge.rivals.insert(home, Rival { heard: now, itself, claims, members });
+        let members = bridge
+            .rivals
+            .remove(&home)
+            .map(|rival| rival.members)
+            .unwrap_or_default();
+        bridge.rivals.insert(
+            home,
+            Rival {
+                heard: now,
+                itself,
+                claims,
+                members,
+            },
+        );
     }
 
     /// What another home that has told what it knows is answered.
@@ -231,7 +321,11 @@ impl Swarm {
         news: HomeNews,
         now: Instant,
     ) -> Option<HomeNews> {
-        if self.hear(from, me, news, now) { self.tell(from, now) } else { None }
+        if self.hear(from, me, news, now) {
+            self.tell(from, now)
+        } else {
+            None
+        }
     }
 }
 

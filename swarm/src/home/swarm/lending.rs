@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use darter_tracker::{Bitmap, Lease, LeaseId, Mark, NodeId, PieceIndex, PieceRange, PullPieceRequest};
+use darter_tracker::{
+    Bitmap, Lease, LeaseId, Mark, NodeId, PieceIndex, PieceRange, PullPieceRequest,
+};
 
 use super::Swarm;
 use crate::home::lease::{RUNS_ALONE, run_length};
@@ -31,27 +33,52 @@ impl Swarm {
         };
         let defers = self.defers.is_some_and(|until| now < until);
         let shunned = self.shunned(now);
-        let (only, last) = (Mark::Only.is_on(&request.lacking), Mark::Last.is_on(&request.lacking));
+        let (only, last) = (
+            Mark::Only.is_on(&request.lacking),
+            Mark::Last.is_on(&request.lacking),
+        );
         // By what may be the last request of a member all that is left is fetched: others' may be over at the same moment.
-        let length = |open: u32| if last { open } else { run_length(&self.tuning, &geometry, open, cluster_size) };
-        let lacking = request.lacking.iter().take(PullPieceRequest::LACKING_MAX).filter(|_| only);
-        let lacking = lacking.flat_map(|run| run.iter().take_while(|piece| geometry.contains(*piece)));
+        let length = |open: u32| {
+            if last {
+                open
+            } else {
+                run_length(&self.tuning, &geometry, open, cluster_size)
+            }
+        };
+        let lacking = request
+            .lacking
+            .iter()
+            .take(PullPieceRequest::LACKING_MAX)
+            .filter(|_| only);
+        let lacking =
+            lacking.flat_map(|run| run.iter().take_while(|piece| geometry.contains(*piece)));
         let lacking: BTreeSet<PieceIndex> = lacking.take(geometry.pieces() as usize).collect();
         let mut needed = request.urgent.into_iter().chain(lacking.iter().copied());
-        let first = needed.find(|piece| !self.leases.brings(*piece, distrusted, now) && missing(*piece, distrusted));
+        let first = needed.find(|piece| {
+            !self.leases.brings(*piece, distrusted, now) && missing(*piece, distrusted)
+        });
         if let Some(first) = first {
-            let single = defers || self.leases.has(from) || shunned.contains(&from) || !(only || last);
+            let single =
+                defers || self.leases.has(from) || shunned.contains(&from) || !(only || last);
             let most = if single { 1 } else { length(geometry.pieces()) };
             let rest = (first.0 + 1..).take(most as usize - 1).map(PieceIndex);
-            let rest = rest.take_while(|piece| free(*piece, distrusted) && (!only || lacking.contains(piece)));
-            return Some(PieceRange { first, count: 1 + rest.count() as u32 });
+            let rest = rest
+                .take_while(|piece| free(*piece, distrusted) && (!only || lacking.contains(piece)));
+            return Some(PieceRange {
+                first,
+                count: 1 + rest.count() as u32,
+            });
         }
         if only {
             return None;
         }
         let (most, each) = self.runs_max();
         let full = self.leases.fetchers() >= most || self.first_alone(now);
-        let busy = if each > 1 { self.leases.read_by(from) >= each } else { self.leases.has(from) };
+        let busy = if each > 1 {
+            self.leases.read_by(from) >= each
+        } else {
+            self.leases.has(from)
+        };
         if defers || full || busy {
             return None;
         }
@@ -60,18 +87,26 @@ impl Swarm {
         if shunned.contains(&from) {
             return None;
         }
-        let open: Vec<PieceIndex> =
-            (0..geometry.pieces()).map(PieceIndex).filter(|piece| free(*piece, &shunned)).collect();
+        let open: Vec<PieceIndex> = (0..geometry.pieces())
+            .map(PieceIndex)
+            .filter(|piece| free(*piece, &shunned))
+            .collect();
         let length = length(open.len() as u32);
         let first = PieceRange::gather(open).into_iter().next()?;
-        Some(PieceRange { first: first.first, count: first.count.min(length) })
+        Some(PieceRange {
+            first: first.first,
+            count: first.count.min(length),
+        })
     }
 
     /// Runs that there may be at a time, and how many of them one member may have: few members have several each. A member that
     /// is alone may have all, because it opens another only if that raises the rate.
     fn runs_max(&self) -> (usize, usize) {
         let most = self.tuning.fetchers;
-        let lacking = self.members.values().filter(|member| member.registered && !member.is_complete());
+        let lacking = self
+            .members
+            .values()
+            .filter(|member| member.registered && !member.is_complete());
         match lacking.take(most).count() {
             0 | 1 => (RUNS_ALONE, RUNS_ALONE),
             lacking => (most, most / lacking),
@@ -88,7 +123,11 @@ impl Swarm {
     ) -> Option<Lease> {
         let total = self.holders.len() as u32;
         let mut lacks = Bitmap::new(total);
-        for piece in runs.iter().flat_map(|run| run.iter().take_while(|piece| piece.0 < total)).take(total as usize) {
+        for piece in runs
+            .iter()
+            .flat_map(|run| run.iter().take_while(|piece| piece.0 < total))
+            .take(total as usize)
+        {
             if self.holders[piece.0 as usize] == 0 {
                 lacks.insert(piece);
             }
@@ -98,7 +137,8 @@ impl Swarm {
         }
         self.leases.expire(now);
         *next_lease += 1;
-        self.leases.grant_whole(LeaseId(*next_lease), node, lacks, now)
+        self.leases
+            .grant_whole(LeaseId(*next_lease), node, lacks, now)
     }
 
     /// Whether the first piece is on its way to the first fetcher, who is left alone with it. Where this home took over there was
@@ -110,7 +150,11 @@ impl Swarm {
     /// When a member that was lent nothing shall ask again.
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
         // Others shall fetch as soon as the first piece is there.
-        let base = if self.first_alone(now) { times::MOMENT } else { times::SILENCE };
+        let base = if self.first_alone(now) {
+            times::MOMENT
+        } else {
+            times::SILENCE
+        };
         base.max(times::PER_MEMBER * self.members.len() as u32)
     }
 }

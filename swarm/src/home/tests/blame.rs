@@ -4,7 +4,9 @@ use super::*;
 
 fn is_named(response: &PullPieceResponse, byte: u8) -> bool {
     match response {
-        PullPieceResponse::Pieces(sources) => sources.iter().any(|source| source.node == node(byte)),
+        PullPieceResponse::Pieces(sources) => {
+            sources.iter().any(|source| source.node == node(byte))
+        }
         PullPieceResponse::Wait { neighbours, .. } => neighbours.contains(&node(byte)),
         _ => false,
     }
@@ -16,15 +18,22 @@ fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
     for kind in [ErrorKind::Mismatch, ErrorKind::Unreachable] {
         let mut rig = Rig::new(6);
         let bad = 9;
-        rig.home.learn_holder(task(), geometry(), node(bad), rig.now);
+        rig.home
+            .learn_holder(task(), geometry(), node(bad), rig.now);
         for byte in 1..=4 {
             rig.register(byte);
         }
-        assert!((1..=4).all(|byte| is_named(&rig.pull(byte, None, false), bad)), "before anybody complains");
+        assert!(
+            (1..=4).all(|byte| is_named(&rig.pull(byte, None, false), bad)),
+            "before anybody complains"
+        );
 
         complain(&mut rig, 1, bad, kind);
         complain(&mut rig, 1, bad, kind);
-        assert!(!is_named(&rig.pull(1, None, false), bad), "not to him who complained");
+        assert!(
+            !is_named(&rig.pull(1, None, false), bad),
+            "not to him who complained"
+        );
         assert!(
             (2..=4).all(|byte| is_named(&rig.pull(byte, None, false), bad)),
             "one word, however often, is not enough"
@@ -35,16 +44,34 @@ fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
         for byte in 1..=4 {
             assert!(!is_named(&rig.pull(byte, None, false), bad), "{byte}");
         }
-        assert!(!rig.register(5).neighbours.contains(&node(bad)), "nor is a newcomer introduced to it");
+        assert!(
+            !rig.register(5).neighbours.contains(&node(bad)),
+            "nor is a newcomer introduced to it"
+        );
         assert!(!is_named(&rig.pull(5, None, false), bad));
-        assert_eq!(rig.lease(5).pieces.first, PieceIndex(0), "what only that member held is fetched from the registry");
+        assert_eq!(
+            rig.lease(5).pieces.first,
+            PieceIndex(0),
+            "what only that member held is fetched from the registry"
+        );
 
         // The first complaint is forgotten, then the second.
         rig.now += times::MEMORY - Duration::from_secs(1) - Duration::from_millis(1);
-        assert!(!is_named(&rig.pull(4, None, false), bad), "until the first complaint has decayed");
+        assert!(
+            !is_named(&rig.pull(4, None, false), bad),
+            "until the first complaint has decayed"
+        );
         rig.now += Duration::from_millis(1);
-        assert!([1, 3, 4].iter().all(|byte| is_named(&rig.pull(*byte, None, false), bad)), "one is left");
-        assert!(!is_named(&rig.pull(2, None, false), bad), "which still holds for him who made it");
+        assert!(
+            [1, 3, 4]
+                .iter()
+                .all(|byte| is_named(&rig.pull(*byte, None, false), bad)),
+            "one is left"
+        );
+        assert!(
+            !is_named(&rig.pull(2, None, false), bad),
+            "which still holds for him who made it"
+        );
         rig.now += Duration::from_secs(1);
         assert!(is_named(&rig.pull(2, None, false), bad));
         rig.now += Duration::from_millis(1);
@@ -58,7 +85,8 @@ fn silence_to_others_counts_if_it_is_silence_to_the_home_or_comes_again() {
     let mut rig = Rig::new(6);
     (1..=4).for_each(|byte| drop(rig.register(byte)));
     rig.report(1, None, 0, 256);
-    let complain_both = |rig: &mut Rig| (2..=3).for_each(|byte| complain(rig, byte, 1, ErrorKind::Silent));
+    let complain_both =
+        |rig: &mut Rig| (2..=3).for_each(|byte| complain(rig, byte, 1, ErrorKind::Silent));
     let is_named = |rig: &mut Rig| is_named(&rig.pull(4, None, false), 1);
     assert!(is_named(&mut rig));
     complain_both(&mut rig);
@@ -69,7 +97,10 @@ fn silence_to_others_counts_if_it_is_silence_to_the_home_or_comes_again() {
     rig.home.handle_alive(node(1), rig.now);
     assert!(is_named(&mut rig));
     complain_both(&mut rig);
-    assert!(!is_named(&mut rig), "it is silent to them again, and only to them");
+    assert!(
+        !is_named(&mut rig),
+        "it is silent to them again, and only to them"
+    );
 }
 
 /// Nobody gets himself cleared, or another blamed, by complaining about himself or for others.
@@ -82,7 +113,12 @@ fn complaints_about_oneself_and_of_strangers_do_not_count() {
     }
     complain(&mut rig, 1, 9, ErrorKind::Mismatch);
     complain(&mut rig, 9, 9, ErrorKind::Mismatch);
-    let stranger = ClientErrorRequest { task: task(), peer: node(9), pieces: vec![], kind: ErrorKind::Mismatch };
+    let stranger = ClientErrorRequest {
+        task: task(),
+        peer: node(9),
+        pieces: vec![],
+        kind: ErrorKind::Mismatch,
+    };
     let refused = rig.home.report_error(node(77), &stranger, rig.now);
     assert!(matches!(refused, Err(TrackerError::NotRegistered { .. })));
     assert!(is_named(&rig.pull(2, None, false), 9));

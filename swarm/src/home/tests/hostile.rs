@@ -31,7 +31,9 @@ fn pull_all(rig: &mut Rig, byte: u8, mut disturb: impl FnMut(&mut Rig, u32)) -> 
         };
         let (lease, got) = match rig.home.pull_piece(node(byte), &request, rig.now).unwrap() {
             PullPieceResponse::Lease(lease) => (Some(lease), vec![lease.pieces]),
-            PullPieceResponse::Pieces(sources) => (None, sources.iter().map(|source| source.pieces).collect()),
+            PullPieceResponse::Pieces(sources) => {
+                (None, sources.iter().map(|source| source.pieces).collect())
+            }
             _ => (None, Vec::new()),
         };
         fetched += lease.map_or(0, |lease| lease.pieces.count);
@@ -44,33 +46,60 @@ fn pull_all(rig: &mut Rig, byte: u8, mut disturb: impl FnMut(&mut Rig, u32)) -> 
         if have.prefix() > next {
             since = rig.now;
         }
-        assert!(rig.now < start + times::WORK_MAX * 6, "an hour is over, and {next} pieces are there");
+        assert!(
+            rig.now < start + times::WORK_MAX * 6,
+            "an hour is over, and {next} pieces are there"
+        );
     }
-    Pulled { took: rig.now - start, fetched }
+    Pulled {
+        took: rig.now - start,
+        fetched,
+    }
 }
 
 /// The liar says that its lease goes on; tells whether it does.
 fn renew(rig: &mut Rig, lease: Lease, pause: Option<Pause>) -> bool {
     let (lease, pieces) = (Some(lease.id), Vec::new());
-    let request = ReportPieceRequest { task: task(), lease, pieces, release: false, pause: Added(pause) };
-    rig.home.report_piece(node(LIAR), &request, rig.now).unwrap().lease == LeaseState::Held
+    let request = ReportPieceRequest {
+        task: task(),
+        lease,
+        pieces,
+        release: false,
+        pause: Added(pause),
+    };
+    rig.home
+        .report_piece(node(LIAR), &request, rig.now)
+        .unwrap()
+        .lease
+        == LeaseState::Held
 }
 
 /// It says that its registry sends something; or that it works on the answer, for which some take minutes.
 #[test]
 fn who_renews_a_lease_and_brings_nothing_holds_a_client_up_for_less_than_a_minute() {
-    let works = Some(Pause { registry: RegistryTag(1), left: times::PAUSE });
-    for (works, most) in [(None, times::MEMORY * 2), (works, times::WORK_MAX + times::MEMORY * 2)] {
+    let works = Some(Pause {
+        registry: RegistryTag(1),
+        left: times::PAUSE,
+    });
+    for (works, most) in [
+        (None, times::MEMORY * 2),
+        (works, times::WORK_MAX + times::MEMORY * 2),
+    ] {
         let mut rig = Rig::new(10);
         rig.register(LIAR);
         let mut lease = None;
         let pulled = pull_all(&mut rig, 1, |rig, _| {
-            lease = lease.filter(|lease| renew(rig, *lease, works)).or_else(|| match rig.pull(LIAR, None, true) {
-                PullPieceResponse::Lease(lease) => Some(lease),
-                _ => None,
+            lease = lease.filter(|lease| renew(rig, *lease, works)).or_else(|| {
+                match rig.pull(LIAR, None, true) {
+                    PullPieceResponse::Lease(lease) => Some(lease),
+                    _ => None,
+                }
             });
         });
-        println!("a lease that is renewed, works {}: {pulled:?}", works.is_some());
+        println!(
+            "a lease that is renewed, works {}: {pulled:?}",
+            works.is_some()
+        );
         assert!(pulled.took < most && pulled.fetched == 256, "{pulled:?}");
     }
 }
@@ -81,14 +110,28 @@ fn who_says_that_it_is_another_home_holds_a_client_up_for_ten_seconds_in_all() {
     for all in [true, false] {
         let mut rig = Rig::new(10);
         let pulled = pull_all(&mut rig, 1, |rig, next| {
-            let mut held = if all { Bitmap::full(256) } else { Bitmap::new(256) };
+            let mut held = if all {
+                Bitmap::full(256)
+            } else {
+                Bitmap::new(256)
+            };
             held.insert(PieceIndex(next));
             let (lent, members, others) = (Vec::new(), Vec::new(), Vec::new());
-            let news = HomeNews { task: task(), geometry: geometry(), held, lent, members, others };
+            let news = HomeNews {
+                task: task(),
+                geometry: geometry(),
+                held,
+                lent,
+                members,
+                others,
+            };
             rig.home.compare(node(LIAR), news, rig.now);
         });
         println!("another home, all at once {all}: {pulled:?}");
-        assert!(pulled.took < times::STALE + times::GONE && pulled.fetched == 256, "{pulled:?}");
+        assert!(
+            pulled.took < times::STALE + times::GONE && pulled.fetched == 256,
+            "{pulled:?}"
+        );
     }
 }
 
@@ -102,14 +145,24 @@ fn who_denies_that_others_hold_anything_costs_the_registry_a_sixteenth_of_a_copy
             let denial = |holder| ClientErrorRequest {
                 task: task(),
                 peer: node(holder),
-                pieces: vec![PieceRange { first: PieceIndex(0), count: 256 }],
+                pieces: vec![PieceRange {
+                    first: PieceIndex(0),
+                    count: 256,
+                }],
                 kind: ErrorKind::NotFound,
             };
-            (1..byte).for_each(|holder| rig.home.report_error(node(LIAR), &denial(holder), rig.now).unwrap());
+            (1..byte).for_each(|holder| {
+                rig.home
+                    .report_error(node(LIAR), &denial(holder), rig.now)
+                    .unwrap()
+            });
         });
         fetched += pulled.fetched;
     }
-    println!("holders that are denied: {:.2} copies for 20", f64::from(fetched) / 256.0);
+    println!(
+        "holders that are denied: {:.2} copies for 20",
+        f64::from(fetched) / 256.0
+    );
     assert!(fetched <= 256 + 256 / 16 + 1, "{fetched} pieces");
 }
 
@@ -139,5 +192,8 @@ fn who_comes_under_many_names_fills_no_more_memory_than_there_is_for_tasks() {
     }
     let bytes: usize = rig.home.tasks.values().map(Swarm::bytes).sum();
     println!("many names: {} MiB of {}", bytes >> 20, unbounded >> 20);
-    assert!(bytes <= BYTES_MAX && unbounded > BYTES_MAX && rig.home.knows(&task()), "{bytes} of {unbounded}");
+    assert!(
+        bytes <= BYTES_MAX && unbounded > BYTES_MAX && rig.home.knows(&task()),
+        "{bytes} of {unbounded}"
+    );
 }

@@ -20,7 +20,12 @@ impl End {
     fn new(keys: &Arc<ClusterKeys>, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let sealer = Sealer::new(keys, rng.random()).unwrap();
-        Self { sealer, opener: Opener::new(keys.clone()), rng, now: Instant::now() }
+        Self {
+            sealer,
+            opener: Opener::new(keys.clone()),
+            rng,
+            now: Instant::now(),
+        }
     }
 
     fn seal(&mut self, plaintext: &[u8]) -> Vec<u8> {
@@ -28,7 +33,8 @@ impl End {
     }
 
     fn open(&mut self, datagram: &[u8]) -> Outcome {
-        self.opener.handle(self.now, datagram, &mut self.sealer, &mut self.rng)
+        self.opener
+            .handle(self.now, datagram, &mut self.sealer, &mut self.rng)
     }
 
     fn ask(&mut self, datagram: &[u8]) -> Vec<u8> {
@@ -50,7 +56,12 @@ fn pair() -> (End, End) {
 }
 
 fn delivered(plaintexts: &[&[u8]]) -> Outcome {
-    Outcome::Deliver(plaintexts.iter().map(|plaintext| plaintext.to_vec()).collect())
+    Outcome::Deliver(
+        plaintexts
+            .iter()
+            .map(|plaintext| plaintext.to_vec())
+            .collect(),
+    )
 }
 
 /// Lets `to` find out that `from` lives.
@@ -135,8 +146,16 @@ fn a_recording_of_an_earlier_run_changes_nothing() {
     // b is another run, and so is whoever has the old address now.
     let (mut b, mut new) = (End::new(&keys, 3), End::new(&keys, 4));
     let challenge = b.ask(&words);
-    assert_eq!(b.open(&answer), Outcome::Drop(DropReason::Replayed), "an answer to another nonce");
-    assert_eq!(new.open(&challenge), Outcome::Drop(DropReason::Replayed), "nobody answers for another salt");
+    assert_eq!(
+        b.open(&answer),
+        Outcome::Drop(DropReason::Replayed),
+        "an answer to another nonce"
+    );
+    assert_eq!(
+        new.open(&challenge),
+        Outcome::Drop(DropReason::Replayed),
+        "nobody answers for another salt"
+    );
     assert_eq!(b.open(&words), Outcome::Drop(DropReason::Replayed));
     assert_eq!(b.opener.known.len(), 0);
 }
@@ -170,30 +189,55 @@ fn other_clusters_and_forgeries_are_told_apart() {
     let other = ring("other", &[1]);
     let mut foreign = End::new(&other, 9);
     let datagram = foreign.seal(b"x");
-    assert_eq!(b.open(&datagram), Outcome::Drop(DropReason::OtherCluster(other.sending())));
+    assert_eq!(
+        b.open(&datagram),
+        Outcome::Drop(DropReason::OtherCluster(other.sending()))
+    );
     let mut relabelled = datagram.clone();
     relabelled[2..6].copy_from_slice(&ring("lab", &[1]).sending().0);
     assert_eq!(b.open(&relabelled), Outcome::Drop(DropReason::Forged));
     let own = a.seal(b"x");
-    assert_eq!(a.open(&own), Outcome::Drop(DropReason::Replayed), "a reflection");
+    assert_eq!(
+        a.open(&own),
+        Outcome::Drop(DropReason::Replayed),
+        "a reflection"
+    );
     let mut version = own.clone();
     version[0] = 2;
     assert_eq!(b.open(&version), Outcome::Drop(DropReason::Malformed));
-    assert_eq!(b.open(&own[..OVERHEAD_BYTES - 1]), Outcome::Drop(DropReason::Malformed));
-    assert_eq!(b.open(&[1; DATAGRAM_BYTES_MAX + 1]), Outcome::Drop(DropReason::Malformed));
+    assert_eq!(
+        b.open(&own[..OVERHEAD_BYTES - 1]),
+        Outcome::Drop(DropReason::Malformed)
+    );
+    assert_eq!(
+        b.open(&[1; DATAGRAM_BYTES_MAX + 1]),
+        Outcome::Drop(DropReason::Malformed)
+    );
 }
 
 #[test]
 fn a_secret_is_rotated_in_three_steps() {
-    let steps = [ring("lab", &[1]), ring("lab", &[1, 2]), ring("lab", &[2, 1]), ring("lab", &[2])];
+    let steps = [
+        ring("lab", &[1]),
+        ring("lab", &[1, 2]),
+        ring("lab", &[2, 1]),
+        ring("lab", &[2]),
+    ];
     for (seed, neighbours) in steps.windows(2).enumerate() {
-        let (mut before, mut after) = (End::new(&neighbours[0], seed as u64), End::new(&neighbours[1], 99));
+        let (mut before, mut after) = (
+            End::new(&neighbours[0], seed as u64),
+            End::new(&neighbours[1], 99),
+        );
         introduce(&mut before, &mut after);
         introduce(&mut after, &mut before);
     }
     let datagram = End::new(&steps[2], 1).seal(b"x");
     let refused = End::new(&steps[0], 5).open(&datagram);
-    assert_eq!(refused, Outcome::Drop(DropReason::OtherCluster(steps[3].sending())), "a step left out");
+    assert_eq!(
+        refused,
+        Outcome::Drop(DropReason::OtherCluster(steps[3].sending())),
+        "a step left out"
+    );
 }
 
 #[test]

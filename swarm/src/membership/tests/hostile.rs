@@ -11,7 +11,9 @@ const LIAR: usize = 9;
 
 fn told(members: &[foca::Member<Identity>]) -> Comparison {
     let mut told = Vec::new();
-    members.iter().for_each(|member| PostcardCodec.encode_member(member, &mut told).unwrap());
+    members
+        .iter()
+        .for_each(|member| PostcardCodec.encode_member(member, &mut told).unwrap());
     Comparison::Told(told)
 }
 
@@ -21,7 +23,14 @@ fn made_up(rng: &mut StdRng) -> Vec<Identity> {
         let [b, c, d]: [u8; 3] = rng.random();
         let gossip = SocketAddr::from(([172, b, c, d], 8002));
         let id = NodeId::from_bytes(rng.random());
-        Identity::of(&Member { id, gossip, peer: gossip, epoch: 1, role: Role::Node, zone: 0 })
+        Identity::of(&Member {
+            id,
+            gossip,
+            peer: gossip,
+            epoch: 1,
+            role: Role::Node,
+            zone: 0,
+        })
     };
     (0..28).map(one).collect()
 }
@@ -33,18 +42,25 @@ fn absent(count: usize, seed: u64, victims: &[usize]) -> f64 {
     network.run_until(secs(10), Network::is_complete).unwrap();
     let (mut absent, mut looked) = (0, 0);
     for _ in 0..300 {
-        let dead: Vec<Member> = victims.iter().map(|victim| *network.member(*victim).me()).collect();
+        let dead: Vec<Member> = victims
+            .iter()
+            .map(|victim| *network.member(*victim).me())
+            .collect();
         for to in (0..count).filter(|to| *to != LIAR) {
             let me = *network.member(to).me();
             let others = dead.iter().filter(|other| **other != me);
-            let lie: Vec<_> = others.map(|other| foca::Member::down(Identity::of(other))).collect();
+            let lie: Vec<_> = others
+                .map(|other| foca::Member::down(Identity::of(other)))
+                .collect();
             network.say(LIAR, to, &told(&lie));
         }
         network.run_for(Duration::from_millis(100));
         for to in (0..count).filter(|to| *to != LIAR) {
             let me = network.id(to);
             let known = network.member(to).members();
-            let missing = dead.iter().filter(|other| other.id != me && !known.contains_key(&other.id));
+            let missing = dead
+                .iter()
+                .filter(|other| other.id != me && !known.contains_key(&other.id));
             absent += missing.count();
             looked += dead.iter().filter(|other| other.id != me).count();
         }
@@ -56,7 +72,10 @@ fn absent(count: usize, seed: u64, victims: &[usize]) -> f64 {
 fn who_is_said_to_be_dead_again_and_again_is_missed_once() {
     for (count, seed) in [(20, 30), (100, 31)] {
         let absent = absent(count, seed, &[3]);
-        println!("one of {count} is said to be dead for 30 s: missed for {:.1} s", absent * 30.0);
+        println!(
+            "one of {count} is said to be dead for 30 s: missed for {:.1} s",
+            absent * 30.0
+        );
         assert!(absent < 0.1, "{absent}");
     }
 }
@@ -65,7 +84,10 @@ fn who_is_said_to_be_dead_again_and_again_is_missed_once() {
 fn a_cluster_of_which_all_are_said_to_be_dead_holds_together() {
     let all: Vec<usize> = (0..20).filter(|of| *of != LIAR).collect();
     let absent = absent(20, 33, &all);
-    println!("all of 20 are said to be dead for 30 s: missed for {:.1} s", absent * 30.0);
+    println!(
+        "all of 20 are said to be dead for 30 s: missed for {:.1} s",
+        absent * 30.0
+    );
     assert!(absent < 0.2, "{absent}");
 }
 
@@ -76,7 +98,10 @@ fn members_that_are_made_up_fill_the_places_and_drive_nobody_out() {
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..13 {
         for _ in 0..50 {
-            let alive: Vec<_> = made_up(&mut rng).into_iter().map(foca::Member::alive).collect();
+            let alive: Vec<_> = made_up(&mut rng)
+                .into_iter()
+                .map(foca::Member::alive)
+                .collect();
             network.say(LIAR, 0, &told(&alive));
         }
         network.run_for(secs(1));
@@ -95,10 +120,17 @@ fn the_dead_make_room_for_newcomers() {
     network.run_until(secs(10), Network::is_complete).unwrap();
     let mut rng = StdRng::seed_from_u64(2);
     while network.member(0).known().len() < MEMBERS_MAX {
-        let dead: Vec<_> = made_up(&mut rng).into_iter().map(foca::Member::down).collect();
+        let dead: Vec<_> = made_up(&mut rng)
+            .into_iter()
+            .map(foca::Member::down)
+            .collect();
         network.say(LIAR, 0, &told(&dead));
         network.run_for(Duration::from_millis(5));
     }
     network.start(10, "lab");
-    assert!(network.run_until(secs(3), Network::is_complete).is_some(), "{:?}", network.views());
+    assert!(
+        network.run_until(secs(3), Network::is_complete).is_some(),
+        "{:?}",
+        network.views()
+    );
 }

@@ -37,7 +37,10 @@ pub(super) struct Network {
 }
 
 fn address(number: usize, port: u16) -> SocketAddr {
-    SocketAddr::from(([10, 0, (number / 250) as u8, (number % 250) as u8 + 1], port))
+    SocketAddr::from((
+        [10, 0, (number / 250) as u8, (number % 250) as u8 + 1],
+        port,
+    ))
 }
 
 /// The same host's address of the other family.
@@ -94,31 +97,59 @@ impl Network {
         self.start_seeded(number, claims, cluster, epoch, address(0, 8002));
     }
 
-    fn start_seeded(&mut self, number: usize, claims: usize, cluster: &'static str, epoch: u64, seed: SocketAddr) {
+    fn start_seeded(
+        &mut self,
+        number: usize,
+        claims: usize,
+        cluster: &'static str,
+        epoch: u64,
+        seed: SocketAddr,
+    ) {
         self.starts += 1;
         let keys = Arc::new(ClusterKeys::new(cluster, &[[1; 32]]).unwrap());
         let mut key_seed = [0; 32];
         key_seed[..8].copy_from_slice(&self.starts.to_le_bytes());
         let node = Arc::new(NodeKey::new(&keys, &key_seed, epoch).unwrap());
         let (gossip, peer) = (address(claims, 8002), address(claims, 15001));
-        let me = Member { id: node.id(), gossip, peer, epoch, role: Role::Node, zone: 0 };
-        let mut membership = Membership::new(me, keys, node, StdRng::from_rng(&mut self.rng)).unwrap();
+        let me = Member {
+            id: node.id(),
+            gossip,
+            peer,
+            epoch,
+            role: Role::Node,
+            zone: 0,
+        };
+        let mut membership =
+            Membership::new(me, keys, node, StdRng::from_rng(&mut self.rng)).unwrap();
         membership.set_seeds(BTreeSet::from([seed]), self.now);
-        self.nodes
-            .insert(number, Node { membership, news: Vec::new(), cluster, alive: true, families: Families::BOTH });
+        self.nodes.insert(
+            number,
+            Node {
+                membership,
+                news: Vec::new(),
+                cluster,
+                alive: true,
+                families: Families::BOTH,
+            },
+        );
         self.flush(number);
     }
 
     /// Starts a member on a host that lacks an address family. Its seed is number 0, at an address of a family that it has.
     pub(super) fn start_with_families(&mut self, number: usize, families: Families) {
-        let seed = if families.v4 { address(0, 8002) } else { address_v6(0, 8002) };
+        let seed = if families.v4 {
+            address(0, 8002)
+        } else {
+            address_v6(0, 8002)
+        };
         self.start_seeded(number, number, "lab", 1_000_000, seed);
         let now = self.now;
         let node = self.nodes.get_mut(&number).unwrap();
         node.families = families;
         node.membership.set_families(families);
         if !families.v4 {
-            node.membership.set_address(address_v6(number, 8002).ip(), now);
+            node.membership
+                .set_address(address_v6(number, 8002).ip(), now);
         }
         self.flush(number);
     }
@@ -145,7 +176,8 @@ impl Network {
     /// Has a member find that it is not reached at the address that it began with.
     pub(super) fn go_to_own_address(&mut self, number: usize) {
         let now = self.now;
-        self.member(number).set_address(address(number, 8002).ip(), now);
+        self.member(number)
+            .set_address(address(number, 8002).ip(), now);
         self.flush(number);
     }
 
@@ -172,13 +204,18 @@ impl Network {
     }
 
     pub(super) fn views(&self) -> Vec<usize> {
-        self.nodes.values().map(|node| node.membership.members().len()).collect()
+        self.nodes
+            .values()
+            .map(|node| node.membership.members().len())
+            .collect()
     }
 
     /// Whether all who live know exactly each other.
     pub(super) fn is_complete(&self) -> bool {
         let live = || self.nodes.values().filter(|node| node.alive);
-        let all: BTreeMap<NodeId, Member> = live().map(|n| (n.membership.me().id, *n.membership.me())).collect();
+        let all: BTreeMap<NodeId, Member> = live()
+            .map(|n| (n.membership.me().id, *n.membership.me()))
+            .collect();
         live().all(|node| {
             let mut view = node.membership.members().clone();
             view.insert(node.membership.me().id, *node.membership.me());
@@ -191,7 +228,11 @@ impl Network {
     }
 
     /// How long it took until `done`, if it did within `limit`.
-    pub(super) fn run_until(&mut self, limit: Duration, done: impl Fn(&Self) -> bool) -> Option<Duration> {
+    pub(super) fn run_until(
+        &mut self,
+        limit: Duration,
+        done: impl Fn(&Self) -> bool,
+    ) -> Option<Duration> {
         let begin = self.now;
         let mut checked = begin;
         loop {
@@ -211,7 +252,9 @@ impl Network {
     fn step(&mut self, end: Instant) -> bool {
         let arrival = self.flights.peek().map(|Reverse((at, ..))| *at);
         let timers = self.nodes.iter().filter(|(_, node)| node.alive);
-        let timer = timers.filter_map(|(number, node)| Some((node.membership.poll_timeout()?, *number))).min();
+        let timer = timers
+            .filter_map(|(number, node)| Some((node.membership.poll_timeout()?, *number)))
+            .min();
         let next = arrival.into_iter().chain(timer.map(|(at, _)| at)).min();
         let Some(at) = next.filter(|at| *at < end) else {
             self.now = end;
@@ -229,11 +272,18 @@ impl Network {
     }
 
     fn deliver(&mut self) {
-        let Some(Reverse((_, _, to, from, datagram))) = self.flights.pop() else { return };
+        let Some(Reverse((_, _, to, from, datagram))) = self.flights.pop() else {
+            return;
+        };
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(&to).filter(|node| node.alive) else { return };
+        let Some(node) = self.nodes.get_mut(&to).filter(|node| node.alive) else {
+            return;
+        };
         if let Err(reason) = node.membership.handle_datagram(from, &datagram, now) {
-            *self.dropped.entry(format!("{} {reason}", node.cluster)).or_default() += 1;
+            *self
+                .dropped
+                .entry(format!("{} {reason}", node.cluster))
+                .or_default() += 1;
         }
         self.flush(to);
     }
@@ -247,18 +297,33 @@ impl Network {
         let sent: Vec<_> = std::iter::from_fn(|| node.membership.poll_transmit()).collect();
         for (to, datagram) in sent {
             assert!(datagram.len() <= seal::DATAGRAM_BYTES_MAX);
-            let sender = if to.is_ipv4() { address(from, 8002) } else { address_v6(from, 8002) };
+            let sender = if to.is_ipv4() {
+                address(from, 8002)
+            } else {
+                address_v6(from, 8002)
+            };
             let ip = to.ip();
             let to = number(to);
-            let apart = self.split.is_some_and(|split| (from < split) != (to < split))
+            let apart = self
+                .split
+                .is_some_and(|split| (from < split) != (to < split))
                 || !families.include(ip)
-                || self.nodes.get(&to).is_some_and(|node| !node.families.include(ip));
+                || self
+                    .nodes
+                    .get(&to)
+                    .is_some_and(|node| !node.families.include(ip));
             if apart || self.rng.random_bool(self.loss) {
                 continue;
             }
             self.sent += 1;
             let latency = Duration::from_micros(self.rng.random_range(300..1500));
-            self.flights.push(Reverse((self.now + latency, self.sent, to, sender, datagram)));
+            self.flights.push(Reverse((
+                self.now + latency,
+                self.sent,
+                to,
+                sender,
+                datagram,
+            )));
         }
     }
 }

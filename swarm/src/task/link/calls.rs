@@ -49,16 +49,32 @@ impl Pulls {
     }
 
     /// The home names peers; that may answer what it was asked for as urgent.
-    pub(in crate::task) fn names_peers(&mut self, sources: &[PieceSource], pause: Duration, now: Instant) {
-        self.told.retain(|_, at| now.saturating_duration_since(*at) < pause);
-        if let Some(piece) = self.urgent.filter(|piece| sources.iter().any(|it| it.pieces.contains(*piece))) {
+    pub(in crate::task) fn names_peers(
+        &mut self,
+        sources: &[PieceSource],
+        pause: Duration,
+        now: Instant,
+    ) {
+        self.told
+            .retain(|_, at| now.saturating_duration_since(*at) < pause);
+        if let Some(piece) = self
+            .urgent
+            .filter(|piece| sources.iter().any(|it| it.pieces.contains(*piece)))
+        {
             self.told.insert(piece, now);
         }
     }
 
     /// Whether the home has named peers for `piece` less than `pause` ago.
-    pub(in crate::task) fn told_of(&self, piece: PieceIndex, pause: Duration, now: Instant) -> bool {
-        self.told.get(&piece).is_some_and(|at| now.saturating_duration_since(*at) < pause)
+    pub(in crate::task) fn told_of(
+        &self,
+        piece: PieceIndex,
+        pause: Duration,
+        now: Instant,
+    ) -> bool {
+        self.told
+            .get(&piece)
+            .is_some_and(|at| now.saturating_duration_since(*at) < pause)
     }
 
     /// There is another home, which has told nothing.

@@ -23,7 +23,12 @@ impl Task {
         }
         let Some(pieces) = self.useful(lease.pieces) else {
             self.origin.give_back(lent);
-            return now + if self.wants_parts() { times::PULSE } else { times::GONE };
+            return now
+                + if self.wants_parts() {
+                    times::PULSE
+                } else {
+                    times::GONE
+                };
         };
         let actions = self.origin.start(lent, pieces, now);
         self.actions.extend(actions);
@@ -49,7 +54,9 @@ impl Task {
         let ended = self.origin.end_unwanted(self.pieces.unwanted());
         self.actions.extend(ended);
         for (id, run) in &mut self.origin.runs {
-            while run.credit < LEAD && run.next + run.credit < run.pieces.end() && run.is_wanted(self.pieces.unwanted())
+            while run.credit < LEAD
+                && run.next + run.credit < run.pieces.end()
+                && run.is_wanted(self.pieces.unwanted())
             {
                 // What was begun without a lease goes on only while there is nobody to get one from, whoever reads it:
                 // what it covers is asked of nobody else.
@@ -78,7 +85,11 @@ impl Task {
     /// What this node has from before or from the registry and nobody else has, as far as it knows, the first [`Unshared::PIECES_MAX`] of it: to be named to
     /// those who are offered turns.
     pub fn unshared(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
-        self.origin.unshared.iter().copied().take(Unshared::PIECES_MAX)
+        self.origin
+            .unshared
+            .iter()
+            .copied()
+            .take(Unshared::PIECES_MAX)
     }
 
     fn drop_dead_runs(&mut self, now: Instant) {
@@ -89,7 +100,9 @@ impl Task {
             .origin
             .runs
             .iter()
-            .filter(|(_, run)| run.credit > 0 && now.saturating_duration_since(run.alive) >= run.patience())
+            .filter(|(_, run)| {
+                run.credit > 0 && now.saturating_duration_since(run.alive) >= run.patience()
+            })
             .map(|(id, _)| *id)
             .collect();
         for run in dead {

@@ -41,11 +41,19 @@ fn taken(task: &mut Task, peer: NodeId, now: Instant) -> Vec<u32> {
 }
 
 /// The same if it names a piece on each.
-fn taken_of_named(task: &mut Task, peer: NodeId, rather: Option<PieceIndex>, now: Instant) -> Vec<u32> {
+fn taken_of_named(
+    task: &mut Task,
+    peer: NodeId,
+    rather: Option<PieceIndex>,
+    now: Instant,
+) -> Vec<u32> {
     let mut taken = Vec::new();
     while let Some(action) = task.poll_action() {
         if action == (Action::Ask { peer }) {
-            taken.extend(task.handle_turn(peer, rather, true, now).map(|piece| piece.0));
+            taken.extend(
+                task.handle_turn(peer, rather, true, now)
+                    .map(|piece| piece.0),
+            );
         }
     }
     taken
@@ -61,7 +69,11 @@ fn the_rarest_piece_is_taken_first() {
         let mut task = reading(seed, start);
         // Three hold all but every fifth piece, and offer no turn: they only make pieces common.
         for other in 2..5 {
-            task.handle_neighbour_up(node(other), holding((10..100).filter(|piece| piece % 5 != 0)), start);
+            task.handle_neighbour_up(
+                node(other),
+                holding((10..100).filter(|piece| piece % 5 != 0)),
+                start,
+            );
         }
         task.handle_neighbour_up(node(1), holding(10..100), start);
         let taken = taken(&mut task, node(1), start);
@@ -76,7 +88,10 @@ fn the_rarest_piece_is_taken_first() {
     let expected = f64::from(SEEDS as u32 * PIPELINE as u32) / rare.len() as f64;
     for piece in rare {
         let times = f64::from(chosen[piece as usize]);
-        assert!((times - expected).abs() < 4.0 * expected.sqrt(), "{piece}: {times} times of {expected}");
+        assert!(
+            (times - expected).abs() < 4.0 * expected.sqrt(),
+            "{piece}: {times} times of {expected}"
+        );
     }
 }
 
@@ -88,14 +103,18 @@ fn of_pieces_that_are_as_rare_the_named_one_is_taken() {
         let mut task = reading(seed, start);
         task.handle_neighbour_up(node(2), holding([20]), start);
         task.handle_neighbour_up(node(1), holding(10..100), start);
-        let named = |task: &mut Task, piece| taken_of_named(task, node(1), Some(PieceIndex(piece)), start);
+        let named =
+            |task: &mut Task, piece| taken_of_named(task, node(1), Some(PieceIndex(piece)), start);
         assert_eq!(named(&mut task, 77)[0], 77, "seed {seed}");
         let mut task = reading(seed, start);
         task.handle_neighbour_up(node(2), holding([20]), start);
         task.handle_neighbour_up(node(1), holding(10..100), start);
         // One that is not as rare, one that it does not offer, one that there is not.
         for piece in [20, 3, u32::MAX] {
-            assert!(!named(&mut task, piece).contains(&piece), "seed {seed}: {piece}");
+            assert!(
+                !named(&mut task, piece).contains(&piece),
+                "seed {seed}: {piece}"
+            );
         }
     }
 }
@@ -135,11 +154,14 @@ fn no_peer_is_asked_for_more_than_its_share_and_none_uploads_more() {
             }
         }
         assert!(
-            peer_most <= PIPELINE && all_most <= Tuning::DEFAULT.downloads && uploads_most <= Tuning::DEFAULT.uploads,
+            peer_most <= PIPELINE
+                && all_most <= Tuning::DEFAULT.downloads
+                && uploads_most <= Tuning::DEFAULT.uploads,
             "{count} nodes"
         );
         assert!(
-            count < 16 || (all_most, uploads_most) == (Tuning::DEFAULT.downloads, Tuning::DEFAULT.uploads),
+            count < 16
+                || (all_most, uploads_most) == (Tuning::DEFAULT.downloads, Tuning::DEFAULT.uploads),
             "{count} nodes use what they may"
         );
     }
@@ -157,16 +179,33 @@ fn what_is_fetched_ahead_takes_little() {
     }
     // One turn of each, and as many as are asked for after that.
     let all = |task: &mut Task| -> usize {
-        let first = (1..=8).filter_map(|peer| task.handle_turn(node(peer), None, true, start)).count();
-        first + (1..=8).map(|peer| taken(task, node(peer), start).len()).sum::<usize>()
+        let first = (1..=8)
+            .filter_map(|peer| task.handle_turn(node(peer), None, true, start))
+            .count();
+        first
+            + (1..=8)
+                .map(|peer| taken(task, node(peer), start).len())
+                .sum::<usize>()
     };
     // Everybody is asked, and the first two turns are used.
     let asked: Vec<Action> = std::iter::from_fn(|| task.poll_action()).collect();
-    assert_eq!(asked.iter().filter(|action| matches!(action, Action::Ask { .. })).count(), 8);
+    assert_eq!(
+        asked
+            .iter()
+            .filter(|action| matches!(action, Action::Ask { .. }))
+            .count(),
+        8
+    );
     assert_eq!(all(&mut task), 2);
     task.handle_background(false, start);
     let asked: Vec<Action> = std::iter::from_fn(|| task.poll_action()).collect();
-    assert_eq!(asked.iter().filter(|action| matches!(action, Action::Ask { .. })).count(), 8);
+    assert_eq!(
+        asked
+            .iter()
+            .filter(|action| matches!(action, Action::Ask { .. }))
+            .count(),
+        8
+    );
     assert_eq!(all(&mut task), 8, "every turn is used");
 }
 
@@ -180,7 +219,15 @@ fn a_place_is_worth_two_questions() {
     task.handle_neighbour_up(node(8), holding(10..100), start);
     let asked = |task: &mut Task| -> Vec<NodeId> {
         let actions = std::iter::from_fn(|| task.poll_action());
-        actions.filter_map(|action| if let Action::Ask { peer } = action { Some(peer) } else { None }).collect()
+        actions
+            .filter_map(|action| {
+                if let Action::Ask { peer } = action {
+                    Some(peer)
+                } else {
+                    None
+                }
+            })
+            .collect()
     };
     assert_eq!(asked(&mut task).len(), 8);
     assert!((1..=8).all(|peer| task.handle_turn(node(peer), None, false, start).is_none()));
@@ -214,8 +261,13 @@ fn who_waits_for_one_peer_asks_for_what_the_registry_has() {
     let (home, idle, awaited) = (node(99), node(1), PieceIndex(10));
     let mut task = reading(1, start);
     let id = task.id;
-    let registered =
-        RegisterResponse { task: id, geometry: None, neighbours: vec![], advertise: false, leases: vec![] };
+    let registered = RegisterResponse {
+        task: id,
+        geometry: None,
+        neighbours: vec![],
+        advertise: false,
+        leases: vec![],
+    };
     task.handle_registered(home, &registered, start);
     task.handle_neighbour_up(idle, holding([awaited.0]), start);
     let (mut urgent, mut lent, mut now) = (0, 0, start);
@@ -224,16 +276,25 @@ fn who_waits_for_one_peer_asks_for_what_the_registry_has() {
         task.handle_alive(idle, now);
         task.handle_timeout(now);
         while let Some(action) = task.poll_action() {
-            let Action::Pull { request, .. } = action else { continue };
+            let Action::Pull { request, .. } = action else {
+                continue;
+            };
             let answer = if request.urgent == Some(awaited) {
                 urgent += 1;
                 PullPieceResponse::Pieces(vec![PieceSource {
                     node: idle,
-                    pieces: PieceRange { first: awaited, count: 1 },
+                    pieces: PieceRange {
+                        first: awaited,
+                        count: 1,
+                    },
                 }])
             } else {
                 lent += u32::from(request.can_fetch);
-                PullPieceResponse::Wait { retry_after: times::PULSE, neighbours: vec![], paused: Added::default() }
+                PullPieceResponse::Wait {
+                    retry_after: times::PULSE,
+                    neighbours: vec![],
+                    paused: Added::default(),
+                }
             };
             task.handle_pulled(home, answer, now);
         }
@@ -255,7 +316,10 @@ fn uploads_stay_within_their_caps() {
             .iter()
             .filter(|(_, state)| **state != "waiting")
             .nth(rng.random_range(0..Tuning::DEFAULT.uploads + AHEAD));
-        let any = moving.map(|(ticket, _)| ticket).or_else(|| states.keys().nth(rng.random_range(0..8))).copied();
+        let any = moving
+            .map(|(ticket, _)| ticket)
+            .or_else(|| states.keys().nth(rng.random_range(0..8)))
+            .copied();
         let steps = match (rng.random_range(0..8), any) {
             (0, Some(ticket)) => {
                 states.remove(&ticket);
@@ -290,7 +354,9 @@ fn uploads_stay_within_their_caps() {
         }
         let count = |state: &str| states.values().filter(|of| **of == state).count();
         assert!(count("served") <= Tuning::DEFAULT.uploads && count("served") == uploads.active());
-        assert!(count("served") + count("ready") + count("offered") <= Tuning::DEFAULT.uploads + AHEAD);
+        assert!(
+            count("served") + count("ready") + count("offered") <= Tuning::DEFAULT.uploads + AHEAD
+        );
         assert!(count("waiting") <= 6 * QUEUE_PER_TASK);
         most = most.max(count("served"));
     }

@@ -24,11 +24,31 @@ fn nobody_asks_while_the_registry_rests() {
         let count = [1, 2, 5, 16][seed as usize % 4];
         let rest = Duration::from_secs(1 + seed % 9);
         let net = busy(count, seed, rest);
-        let late = net.asked_in_rest.iter().filter(|left| rest - **left > UNDER_WAY).count();
-        assert_eq!(late, 0, "seed {seed}: {count} nodes, {rest:?}: {:?} before the end", net.asked_in_rest);
-        assert_eq!(net.fetched(), 200, "seed {seed}: and every piece is fetched once");
-        let last = net.nodes.iter().filter_map(|node| node.done_at).max().unwrap();
-        assert!(last < rest + GOES_ON, "seed {seed}: {rest:?}, done after {last:?}");
+        let late = net
+            .asked_in_rest
+            .iter()
+            .filter(|left| rest - **left > UNDER_WAY)
+            .count();
+        assert_eq!(
+            late, 0,
+            "seed {seed}: {count} nodes, {rest:?}: {:?} before the end",
+            net.asked_in_rest
+        );
+        assert_eq!(
+            net.fetched(),
+            200,
+            "seed {seed}: and every piece is fetched once"
+        );
+        let last = net
+            .nodes
+            .iter()
+            .filter_map(|node| node.done_at)
+            .max()
+            .unwrap();
+        assert!(
+            last < rest + GOES_ON,
+            "seed {seed}: {rest:?}, done after {last:?}"
+        );
     }
 }
 
@@ -38,8 +58,16 @@ fn a_longer_rest_is_asked_about_once_more() {
         let rest = times::STALE * 3;
         let net = busy(16, seed, rest);
         // After one member's word has lapsed the next fetchers find out for themselves, which makes them two.
-        let late = net.asked_in_rest.iter().filter(|left| rest - **left > UNDER_WAY).count();
-        assert!(late <= Tuning::DEFAULT.fetchers, "seed {seed}: {:?}", net.asked_in_rest);
+        let late = net
+            .asked_in_rest
+            .iter()
+            .filter(|left| rest - **left > UNDER_WAY)
+            .count();
+        assert!(
+            late <= Tuning::DEFAULT.fetchers,
+            "seed {seed}: {:?}",
+            net.asked_in_rest
+        );
         assert_eq!(net.fetched(), 200, "seed {seed}");
     }
 }
@@ -57,14 +85,29 @@ fn everybody_else_finishes_where_every_fifth_is_bad() {
         net.push(at, 15, net::Event::Kill);
         net.run();
         copies.push(f64::from(net.fetched()) / 200.0);
-        stalls.extend(net.nodes.iter().enumerate().filter(|(node, _)| *node != 15).map(|(_, node)| node.stall));
+        stalls.extend(
+            net.nodes
+                .iter()
+                .enumerate()
+                .filter(|(node, _)| *node != 15)
+                .map(|(_, node)| node.stall),
+        );
     }
     copies.sort_by(f64::total_cmp);
     stalls.sort_unstable();
     let (half, most) = (copies[copies.len() / 2], copies[copies.len() - 1]);
     let stall = stalls[stalls.len() * 99 / 100];
-    println!("every fifth is bad: copies p50 {half:.3} max {most:.3}; stalls p99 {stall:?} max {:?}", stalls.last());
-    assert!(half <= 1.05 && most <= 1.5, "copies p50 {half:.3} max {most:.3}");
+    println!(
+        "every fifth is bad: copies p50 {half:.3} max {most:.3}; stalls p99 {stall:?} max {:?}",
+        stalls.last()
+    );
+    assert!(
+        half <= 1.05 && most <= 1.5,
+        "copies p50 {half:.3} max {most:.3}"
+    );
     // Who is alive and gives nothing of what he alone has is given up after that; he costs one such wait, not one for each piece.
-    assert!(stall <= Tuning::DEFAULT.withheld + Duration::from_secs(1), "stalls p99 {stall:?}");
+    assert!(
+        stall <= Tuning::DEFAULT.withheld + Duration::from_secs(1),
+        "stalls p99 {stall:?}"
+    );
 }

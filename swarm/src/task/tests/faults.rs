@@ -15,7 +15,10 @@ fn node(byte: u8) -> NodeId {
 }
 
 fn run_of(first: u32, count: u32) -> PieceRange {
-    PieceRange { first: PieceIndex(first), count }
+    PieceRange {
+        first: PieceIndex(first),
+        count,
+    }
 }
 
 struct Rig {
@@ -40,7 +43,8 @@ impl Rig {
         let mut rig = Self::new(&[HOME, SPARE, 1]);
         rig.registered(HOME);
         rig.lease(HOME, 1, run_of(0, 4));
-        rig.task.handle_origin_piece(RunId(1), PieceIndex(0), rig.now);
+        rig.task
+            .handle_origin_piece(RunId(1), PieceIndex(0), rig.now);
         rig.unreachable(HOME);
         rig
     }
@@ -51,39 +55,67 @@ impl Rig {
 
     /// The home has taken a run over.
     fn adopted(&mut self, home: u8, id: u64, pieces: PieceRange) {
-        self.answered(home, vec![Lease { id: LeaseId(id), pieces, lapse: Duration::from_secs(2) }]);
+        self.answered(
+            home,
+            vec![Lease {
+                id: LeaseId(id),
+                pieces,
+                lapse: Duration::from_secs(2),
+            }],
+        );
     }
 
     fn answered(&mut self, home: u8, leases: Vec<Lease>) {
-        let response =
-            RegisterResponse { task: self.task.id, geometry: None, neighbours: Vec::new(), advertise: false, leases };
+        let response = RegisterResponse {
+            task: self.task.id,
+            geometry: None,
+            neighbours: Vec::new(),
+            advertise: false,
+            leases,
+        };
         self.task.handle_registered(node(home), &response, self.now);
     }
 
     fn lease(&mut self, home: u8, id: u64, pieces: PieceRange) {
-        let lease = Lease { id: LeaseId(id), pieces, lapse: Duration::from_secs(2) };
-        self.task.handle_pulled(node(home), PullPieceResponse::Lease(lease), self.now);
+        let lease = Lease {
+            id: LeaseId(id),
+            pieces,
+            lapse: Duration::from_secs(2),
+        };
+        self.task
+            .handle_pulled(node(home), PullPieceResponse::Lease(lease), self.now);
     }
 
     fn named(&mut self, home: u8, peer: u8, pieces: PieceRange) {
-        let sources = vec![PieceSource { node: node(peer), pieces }];
-        self.task.handle_pulled(node(home), PullPieceResponse::Pieces(sources), self.now);
+        let sources = vec![PieceSource {
+            node: node(peer),
+            pieces,
+        }];
+        self.task
+            .handle_pulled(node(home), PullPieceResponse::Pieces(sources), self.now);
     }
 
     fn unreachable(&mut self, home: u8) {
-        let error = TrackerError::Unreachable { reason: "test".to_owned() };
+        let error = TrackerError::Unreachable {
+            reason: "test".to_owned(),
+        };
         self.task.handle_home_failed(node(home), &error, self.now);
     }
 
     fn reported(&mut self, home: u8, lease: u64, state: LeaseState) {
-        let response = ReportPieceResponse { lease: state, advertise: false };
-        self.task.handle_reported(node(home), Some(LeaseId(lease)), response, self.now);
+        let response = ReportPieceResponse {
+            lease: state,
+            advertise: false,
+        };
+        self.task
+            .handle_reported(node(home), Some(LeaseId(lease)), response, self.now);
     }
 
     /// The client reads what is there and waits for the next piece.
     fn read(&mut self) {
         let next = self.task.have().prefix().min(63);
-        self.task.handle_reader(ReaderId(1), PieceIndex(next), self.now);
+        self.task
+            .handle_reader(ReaderId(1), PieceIndex(next), self.now);
     }
 
     fn pass(&mut self, time: Duration) {
@@ -118,11 +150,14 @@ fn runs_of_a_former_home_do_not_keep_new_ones_out() {
     rig.lease(HOME, 1, run_of(0, 1));
     rig.lease(HOME, 2, run_of(1, 1));
     rig.unreachable(HOME);
-    rig.task.handle_origin_piece(RunId(1), PieceIndex(0), rig.now);
-    rig.task.handle_origin_piece(RunId(2), PieceIndex(1), rig.now);
+    rig.task
+        .handle_origin_piece(RunId(1), PieceIndex(0), rig.now);
+    rig.task
+        .handle_origin_piece(RunId(2), PieceIndex(1), rig.now);
     rig.actions();
     rig.registered(SPARE);
-    let can_fetch = |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);
+    let can_fetch =
+        |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);
     assert_eq!(rig.count(can_fetch), 1, "both runs are over");
 }
 
@@ -130,12 +165,18 @@ fn runs_of_a_former_home_do_not_keep_new_ones_out() {
 fn a_node_with_enough_runs_elsewhere_fetches_what_its_reader_needs_and_the_rest_later() {
     let mut rig = Rig::new(&[HOME, 1]);
     rig.task.handle_reader_gone(ReaderId(1), rig.now);
-    rig.task.handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, rig.now);
+    rig.task
+        .handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, rig.now);
     rig.registered(HOME);
-    let wait =
-        || PullPieceResponse::Wait { retry_after: times::GONE, neighbours: Vec::new(), paused: Added::default() };
-    let can_fetch = |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);
-    let asks = |action: &Action| matches!(action, Action::Pull { request, .. } if !request.can_fetch);
+    let wait = || PullPieceResponse::Wait {
+        retry_after: times::GONE,
+        neighbours: Vec::new(),
+        paused: Added::default(),
+    };
+    let can_fetch =
+        |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);
+    let asks =
+        |action: &Action| matches!(action, Action::Pull { request, .. } if !request.can_fetch);
     assert_eq!(rig.count(asks), 1, "others may have it");
     rig.task.handle_pulled(node(HOME), wait(), rig.now);
     rig.pass(times::GONE);
@@ -144,7 +185,8 @@ fn a_node_with_enough_runs_elsewhere_fetches_what_its_reader_needs_and_the_rest_
     rig.task.handle_fetching_elsewhere(0, rig.now);
     assert_eq!(rig.count(can_fetch), 1, "another run has ended");
     assert_eq!(rig.task.fetching(), 1, "it counts before the answer comes");
-    rig.task.handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, rig.now);
+    rig.task
+        .handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, rig.now);
     rig.task.handle_pulled(node(HOME), wait(), rig.now);
     rig.task.handle_reader(ReaderId(1), PieceIndex(0), rig.now);
     rig.pass(times::SILENCE + times::PULSE);
@@ -154,12 +196,17 @@ fn a_node_with_enough_runs_elsewhere_fetches_what_its_reader_needs_and_the_rest_
 #[test]
 fn a_node_that_knows_nobody_soon_fetches_what_its_reader_needs() {
     let mut rig = Rig::new(&[HOME, 1]);
-    rig.task.handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, rig.now);
+    rig.task
+        .handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, rig.now);
     rig.registered(HOME);
-    let can_fetch = |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);
+    let can_fetch =
+        |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);
     assert_eq!(rig.count(can_fetch), 0, "somebody may come yet");
     let wake = rig.task.poll_timeout(rig.now);
-    assert!(wake <= rig.now + Tuning::DEFAULT.reader_patience, "it wakes up for that");
+    assert!(
+        wake <= rig.now + Tuning::DEFAULT.reader_patience,
+        "it wakes up for that"
+    );
     rig.pass(Tuning::DEFAULT.reader_patience);
     assert_eq!(rig.count(can_fetch), 1);
 }
@@ -179,7 +226,8 @@ fn what_is_said_of_a_former_lease_does_not_end_the_run() {
 #[test]
 fn a_lease_for_a_run_that_has_ended_meanwhile_is_given_back() {
     let mut rig = Rig::fetching_while_home_is_left();
-    rig.task.handle_origin_failed(RunId(1), OriginFailure::Transient, rig.now);
+    rig.task
+        .handle_origin_failed(RunId(1), OriginFailure::Transient, rig.now);
     rig.adopted(HOME, 2, run_of(1, 3));
     let returned = |action: &Action| matches!(action, Action::Report { request, .. } if request.release && request.lease == Some(LeaseId(2)));
     assert_eq!(rig.count(returned), 1);
@@ -229,8 +277,14 @@ fn a_lease_is_renewed_whatever_else_happens() {
             }
         }
     }
-    assert!(renewals.len() >= 5 && renewals.iter().all(|turn| *turn <= 28), "{renewals:?}");
-    assert!(signs >= 4, "{signs}: it is alive though the registry is silent");
+    assert!(
+        renewals.len() >= 5 && renewals.iter().all(|turn| *turn <= 28),
+        "{renewals:?}"
+    );
+    assert!(
+        signs >= 4,
+        "{signs}: it is alive though the registry is silent"
+    );
 }
 
 #[test]
@@ -239,9 +293,13 @@ fn homes_that_refuse_are_not_asked_without_a_pause() {
     let mut registers = 0;
     for _ in 0..100 {
         for action in rig.actions() {
-            let Action::Register { home, .. } = action else { continue };
+            let Action::Register { home, .. } = action else {
+                continue;
+            };
             registers += 1;
-            let error = TrackerError::Refused { reason: "another length".to_owned() };
+            let error = TrackerError::Refused {
+                reason: "another length".to_owned(),
+            };
             rig.task.handle_home_failed(home, &error, rig.now);
         }
         rig.now += Duration::from_millis(1);
@@ -249,20 +307,38 @@ fn homes_that_refuse_are_not_asked_without_a_pause() {
     }
     assert_eq!(registers, 2, "each was asked once");
     rig.pass(times::GONE);
-    assert_eq!(rig.count(|action| matches!(action, Action::Register { .. })), 2, "and each once more in two seconds");
+    assert_eq!(
+        rig.count(|action| matches!(action, Action::Register { .. })),
+        2,
+        "and each once more in two seconds"
+    );
 }
 
 #[test]
 fn a_lease_of_pieces_that_do_not_exist_is_cut_to_those_that_do() {
-    for (first, count, expected) in [(60, 10, Some(run_of(60, 4))), (64, 1, None), (3, 0, None), (u32::MAX, 9, None)] {
+    for (first, count, expected) in [
+        (60, 10, Some(run_of(60, 4))),
+        (64, 1, None),
+        (3, 0, None),
+        (u32::MAX, 9, None),
+    ] {
         let mut rig = Rig::new(&[HOME, 1]);
         rig.registered(HOME);
         rig.actions();
         rig.lease(HOME, 1, run_of(first, count));
         let actions = rig.actions();
-        assert_eq!(fetches(&actions).first().map(|(_, pieces)| *pieces), expected);
-        let pulls = actions.iter().filter(|action| matches!(action, Action::Pull { .. })).count();
-        assert!(expected.is_some() || pulls == 0, "nonsense is not asked for again at once");
+        assert_eq!(
+            fetches(&actions).first().map(|(_, pieces)| *pieces),
+            expected
+        );
+        let pulls = actions
+            .iter()
+            .filter(|action| matches!(action, Action::Pull { .. }))
+            .count();
+        assert!(
+            expected.is_some() || pulls == 0,
+            "nonsense is not asked for again at once"
+        );
     }
 }
 
@@ -283,7 +359,8 @@ fn fetching_without_a_lease_ends_when_a_home_answers_although_a_reader_follows()
     };
     for piece in pieces.first.0..pieces.first.0 + 4 {
         rig.now += Duration::from_millis(20);
-        rig.task.handle_origin_piece(run, PieceIndex(piece), rig.now);
+        rig.task
+            .handle_origin_piece(run, PieceIndex(piece), rig.now);
         rig.read();
     }
     let home = rig.task.home().unwrap();
@@ -295,10 +372,14 @@ fn fetching_without_a_lease_ends_when_a_home_answers_although_a_reader_follows()
         }
         fetched += 1;
         rig.now += Duration::from_millis(20);
-        rig.task.handle_origin_piece(run, PieceIndex(piece), rig.now);
+        rig.task
+            .handle_origin_piece(run, PieceIndex(piece), rig.now);
         rig.read();
     }
-    assert!(fetched <= 3, "{fetched} pieces more were fetched without a lease");
+    assert!(
+        fetched <= 3,
+        "{fetched} pieces more were fetched without a lease"
+    );
 }
 
 #[test]
@@ -310,13 +391,18 @@ fn a_peer_that_is_gone_is_not_connected_to_again_and_again() {
     assert_eq!(rig.count(connects), 1);
     rig.task.handle_unreachable(node(2), rig.now);
     rig.named(HOME, 2, run_of(0, 1));
-    assert_eq!(rig.count(connects), 0, "it could not be reached a moment ago");
+    assert_eq!(
+        rig.count(connects),
+        0,
+        "it could not be reached a moment ago"
+    );
     // Another has no session for us, though it serves.
     for serving in [false, true] {
         let peer = if serving { 3 } else { 4 };
         rig.named(HOME, peer, run_of(0, 1));
         assert_eq!(rig.count(connects), 1);
-        rig.task.handle_neighbour_up(node(peer), Bitmap::new(64), rig.now);
+        rig.task
+            .handle_neighbour_up(node(peer), Bitmap::new(64), rig.now);
         rig.task.handle_neighbour_gone(node(peer), serving, rig.now);
         rig.named(HOME, peer, run_of(0, 1));
         assert_eq!(rig.count(connects), 0, "its session has just ended");
@@ -330,12 +416,17 @@ fn a_peer_that_is_gone_is_not_connected_to_again_and_again() {
 fn a_piece_that_a_home_names_is_asked_for_though_the_neighbour_has_not_offered_it() {
     let mut rig = Rig::new(&[HOME, 1]);
     rig.registered(HOME);
-    rig.task.handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
+    rig.task
+        .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
     rig.named(HOME, 2, run_of(0, 1));
     assert!(rig.actions().contains(&Action::Ask { peer: node(2) }));
-    assert_eq!(rig.task.handle_turn(node(2), None, true, rig.now), Some(PieceIndex(0)));
+    assert_eq!(
+        rig.task.handle_turn(node(2), None, true, rig.now),
+        Some(PieceIndex(0))
+    );
     // It does not have it after all: the home is told, so that it names somebody else or the registry.
-    rig.task.handle_piece_failed(node(2), PieceIndex(0), Some(ErrorKind::NotFound), rig.now);
+    rig.task
+        .handle_piece_failed(node(2), PieceIndex(0), Some(ErrorKind::NotFound), rig.now);
     let blames = |action: &Action| matches!(action, Action::Blame { request, .. } if request.peer == node(2));
     assert_eq!(rig.count(blames), 1);
 }
@@ -344,7 +435,8 @@ fn a_piece_that_a_home_names_is_asked_for_though_the_neighbour_has_not_offered_i
 fn who_sent_a_wrong_piece_is_not_asked_sooner_because_it_was_busy_as_well() {
     let mut rig = Rig::new(&[HOME, 1]);
     rig.registered(HOME);
-    rig.task.handle_neighbour_up(node(2), Bitmap::full(64), rig.now);
+    rig.task
+        .handle_neighbour_up(node(2), Bitmap::full(64), rig.now);
     let asked = |action: &Action| *action == Action::Ask { peer: node(2) };
     let mut taken = Vec::new();
     for _ in 0..neighbour::PIPELINE {
@@ -355,8 +447,10 @@ fn who_sent_a_wrong_piece_is_not_asked_sooner_because_it_was_busy_as_well() {
             rig.pass(Duration::from_millis(100));
         }
     }
-    rig.task.handle_piece_failed(node(2), taken[0], Some(ErrorKind::Mismatch), rig.now);
-    rig.task.handle_piece_failed(node(2), taken[1], None, rig.now);
+    rig.task
+        .handle_piece_failed(node(2), taken[0], Some(ErrorKind::Mismatch), rig.now);
+    rig.task
+        .handle_piece_failed(node(2), taken[1], None, rig.now);
     // It offers everything once more.
     rig.task.handle_have(node(2), &[run_of(0, 64)], rig.now);
     rig.pass(Duration::from_secs(20));
@@ -371,15 +465,22 @@ fn who_has_a_piece_since_a_moment_ago_does_not_withhold_it() {
         rig.registered(HOME);
         // Twice the usual time, since no piece has come yet by which to judge.
         let end = rig.now + Tuning::DEFAULT.withheld * 2;
-        rig.task.handle_neighbour_up(node(2), Bitmap::full(64), rig.now);
+        rig.task
+            .handle_neighbour_up(node(2), Bitmap::full(64), rig.now);
         if turn {
-            assert_eq!(rig.task.handle_turn(node(2), None, true, rig.now), Some(PieceIndex(0)));
+            assert_eq!(
+                rig.task.handle_turn(node(2), None, true, rig.now),
+                Some(PieceIndex(0))
+            );
         }
-        rig.task.handle_neighbour_up(node(3), Bitmap::new(64), rig.now);
+        rig.task
+            .handle_neighbour_up(node(3), Bitmap::new(64), rig.now);
         let mut blamed = Vec::new();
         while rig.now <= end {
             rig.pass(times::PULSE);
-            [HOME, 2, 3].into_iter().for_each(|peer| rig.task.handle_alive(node(peer), rig.now));
+            [HOME, 2, 3]
+                .into_iter()
+                .for_each(|peer| rig.task.handle_alive(node(peer), rig.now));
             if end - rig.now < times::SILENCE {
                 rig.task.handle_have(node(3), &[run_of(0, 1)], rig.now);
             }
@@ -391,7 +492,12 @@ fn who_has_a_piece_since_a_moment_ago_does_not_withhold_it() {
                 }
             }
         }
-        assert_eq!(blamed, [node(2)], "it was asked for {}", if turn { "the piece" } else { "a turn" });
+        assert_eq!(
+            blamed,
+            [node(2)],
+            "it was asked for {}",
+            if turn { "the piece" } else { "a turn" }
+        );
     }
 }
 
@@ -400,7 +506,8 @@ fn neighbours_are_bounded_and_the_useless_make_room() {
     let mut rig = Rig::new(&[HOME, 1]);
     rig.registered(HOME);
     for peer in 100..100 + 2 * neighbour::NEIGHBOURS_MAX as u8 {
-        rig.task.handle_neighbour_up(node(peer), Bitmap::new(64), rig.now);
+        rig.task
+            .handle_neighbour_up(node(peer), Bitmap::new(64), rig.now);
         rig.task.handle_neighbour_gone(node(peer), true, rig.now);
     }
     assert_eq!(rig.task.neighbours.len(), neighbour::NEIGHBOURS_MAX);
@@ -411,10 +518,12 @@ fn neighbours_are_bounded_and_the_useless_make_room() {
 #[test]
 fn a_second_session_does_not_take_back_what_the_first_has_told() {
     let mut rig = Rig::new(&[HOME, 1]);
-    rig.task.handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
+    rig.task
+        .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
     rig.task.handle_have(node(2), &[run_of(5, 1)], rig.now);
     // Both have begun one at the same time; what this offer holds was written down before the news above.
-    rig.task.handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
+    rig.task
+        .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
     assert!(rig.task.neighbours[&node(2)].has(PieceIndex(5)));
 }
 
@@ -424,10 +533,17 @@ fn a_late_answer_of_a_former_home_does_not_hold_up_the_present_one() {
     rig.registered(HOME);
     rig.unreachable(HOME);
     rig.registered(SPARE);
-    let pulls = |action: &Action| matches!(action, Action::Pull { home, .. } if *home == node(SPARE));
-    let wait = |retry_after| PullPieceResponse::Wait { retry_after, neighbours: Vec::new(), paused: Added::default() };
-    rig.task.handle_pulled(node(SPARE), wait(times::PULSE), rig.now);
-    rig.task.handle_pulled(node(HOME), wait(times::GONE), rig.now);
+    let pulls =
+        |action: &Action| matches!(action, Action::Pull { home, .. } if *home == node(SPARE));
+    let wait = |retry_after| PullPieceResponse::Wait {
+        retry_after,
+        neighbours: Vec::new(),
+        paused: Added::default(),
+    };
+    rig.task
+        .handle_pulled(node(SPARE), wait(times::PULSE), rig.now);
+    rig.task
+        .handle_pulled(node(HOME), wait(times::GONE), rig.now);
     rig.actions();
     rig.pass(times::PULSE + Duration::from_millis(1));
     assert_eq!(rig.count(pulls), 1);
@@ -439,22 +555,36 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
     let mut begun = Vec::new();
     for turn in 0..200 {
         let actions = rig.actions();
-        assert!(!actions.iter().any(|action| matches!(action, Action::Register { .. } | Action::Connect { .. })));
+        assert!(
+            !actions
+                .iter()
+                .any(|action| matches!(action, Action::Register { .. } | Action::Connect { .. }))
+        );
         begun.extend(fetches(&actions));
-        let Some((run, pieces)) = begun.last().copied() else { panic!("nothing is fetched") };
+        let Some((run, pieces)) = begun.last().copied() else {
+            panic!("nothing is fetched")
+        };
         rig.now += Duration::from_millis(300);
-        match PieceRange::gather(rig.task.have().missing()).first().filter(|first| pieces.contains(first.first)) {
+        match PieceRange::gather(rig.task.have().missing())
+            .first()
+            .filter(|first| pieces.contains(first.first))
+        {
             // The response breaks off once, where no reader waits for what is missing.
             Some(_) if turn == 20 => {
                 rig.task.handle_reader(ReaderId(1), PieceIndex(0), rig.now);
-                rig.task.handle_origin_failed(run, OriginFailure::Transient, rig.now);
+                rig.task
+                    .handle_origin_failed(run, OriginFailure::Transient, rig.now);
             }
             Some(next) => rig.task.handle_origin_piece(run, next.first, rig.now),
             None => rig.task.handle_timeout(rig.now),
         }
     }
     assert!(rig.task.is_complete(), "{:?}", rig.task.have());
-    assert_eq!(begun.len(), 2, "one response, and one more after it broke off");
+    assert_eq!(
+        begun.len(),
+        2,
+        "one response, and one more after it broke off"
+    );
 }
 
 /// Everybody's reader waits for the same piece. If all took it from the same holder, what only that one has would not spread.
@@ -462,7 +592,8 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
 fn what_only_its_holder_has_goes_before_what_a_reader_waits_for() {
     let rig = |awaited: u32| {
         let mut rig = Rig::new(&[HOME]);
-        rig.task.handle_reader(ReaderId(1), PieceIndex(awaited), rig.now);
+        rig.task
+            .handle_reader(ReaderId(1), PieceIndex(awaited), rig.now);
         let mut has = Bitmap::new(64);
         has.insert(PieceIndex(awaited));
         rig.task.handle_neighbour_up(node(2), has.clone(), rig.now);
@@ -473,15 +604,29 @@ fn what_only_its_holder_has_goes_before_what_a_reader_waits_for() {
         rig
     };
     let turn = |rig: &mut Rig, named: Option<u32>| {
-        let piece = rig.task.handle_turn(node(1), named.map(PieceIndex), true, rig.now);
+        let piece = rig
+            .task
+            .handle_turn(node(1), named.map(PieceIndex), true, rig.now);
         piece.map(|piece| piece.0)
     };
     assert_eq!(turn(&mut rig(1), None), Some(1));
-    assert_eq!(turn(&mut rig(1), Some(41)), Some(1), "it does not have that");
-    assert_eq!(turn(&mut rig(0), Some(40)), Some(0), "nobody can begin without the first");
+    assert_eq!(
+        turn(&mut rig(1), Some(41)),
+        Some(1),
+        "it does not have that"
+    );
+    assert_eq!(
+        turn(&mut rig(0), Some(40)),
+        Some(0),
+        "nobody can begin without the first"
+    );
     let mut rig = rig(1);
     assert_eq!(turn(&mut rig, Some(40)), Some(40));
-    assert_eq!(turn(&mut rig, Some(40)), Some(1), "a reader waits for each of them once");
+    assert_eq!(
+        turn(&mut rig, Some(40)),
+        Some(1),
+        "a reader waits for each of them once"
+    );
 }
 
 /// A reader of two bytes, as lazy snapshotters have many.
@@ -495,7 +640,13 @@ fn of_a_blob_that_is_read_in_parts_only_those_are_fetched() {
         Some(part)
     };
     let asked = |rig: &mut Rig| {
-        let pull = |action| if let Action::Pull { request, .. } = action { Some(request) } else { None };
+        let pull = |action| {
+            if let Action::Pull { request, .. } = action {
+                Some(request)
+            } else {
+                None
+            }
+        };
         rig.actions().into_iter().find_map(pull)
     };
     let mut rig = Rig::new(&[HOME, 1]);
@@ -504,26 +655,35 @@ fn of_a_blob_that_is_read_in_parts_only_those_are_fetched() {
     rig.registered(HOME);
     let request = asked(&mut rig).unwrap();
     assert!(Mark::Only.is_on(&request.lacking) && request.lacking.contains(&run_of(7, 1)));
-    assert_eq!((request.urgent, request.can_fetch), (Some(PieceIndex(7)), true));
+    assert_eq!(
+        (request.urgent, request.can_fetch),
+        (Some(PieceIndex(7)), true)
+    );
     // A home of an earlier version lends more than that.
     rig.lease(HOME, 1, run_of(6, 20));
     let actions = rig.actions();
     assert_eq!(fetches(&actions), [(RunId(1), run_of(7, 1))]);
-    rig.task.handle_origin_piece(RunId(1), PieceIndex(7), rig.now);
+    rig.task
+        .handle_origin_piece(RunId(1), PieceIndex(7), rig.now);
     rig.reported(HOME, 1, LeaseState::Over);
     rig.pass(Duration::from_secs(3));
     assert!(rig.task.is_satisfied() && fetches(&rig.actions()).is_empty());
 
     // What nobody reads any more is given up, but for what is on its way.
-    rig.task.handle_parts(part(&[20, 21, 22, 23, 24, 25]), rig.now);
+    rig.task
+        .handle_parts(part(&[20, 21, 22, 23, 24, 25]), rig.now);
     rig.lease(HOME, 2, run_of(20, 6));
     rig.task.handle_parts(part(&[]), rig.now);
     assert_eq!(rig.count(|action| matches!(action, Action::Stop { .. })), 0);
     for piece in [20, 21] {
-        rig.task.handle_origin_piece(RunId(2), PieceIndex(piece), rig.now);
+        rig.task
+            .handle_origin_piece(RunId(2), PieceIndex(piece), rig.now);
     }
     let actions = rig.actions();
-    assert!(actions.contains(&Action::Stop { run: RunId(2) }), "{actions:?}");
+    assert!(
+        actions.contains(&Action::Stop { run: RunId(2) }),
+        "{actions:?}"
+    );
 
     // Somebody reads the whole.
     rig.task.handle_parts(None, rig.now);

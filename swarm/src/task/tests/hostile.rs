@@ -14,7 +14,11 @@ fn worst(scene: &str, pieces: u32, disturb: impl Fn(&mut Net, usize)) -> (f64, D
         disturb(&mut net, home);
         net.run();
         copies = copies.max(f64::from(net.fetched()) / f64::from(pieces));
-        let others = net.nodes.iter().enumerate().filter(|(node, _)| *node != home);
+        let others = net
+            .nodes
+            .iter()
+            .enumerate()
+            .filter(|(node, _)| *node != home);
         stall = stall.max(others.map(|(_, node)| node.stall).max().unwrap());
     }
     println!("{scene}: copies {copies:.3}, stall {stall:?}");
@@ -29,7 +33,10 @@ fn a_home_that_stood_still_holds_nobody_up_when_it_is_back() {
             net.push(Duration::ZERO, home, Event::Freeze(true));
             net.push(Duration::from_millis(ms), home, Event::Freeze(false));
         });
-        assert!(copies < 1.01 && stall < times::PAUSE, "{ms}: {copies} {stall:?}");
+        assert!(
+            copies < 1.01 && stall < times::PAUSE,
+            "{ms}: {copies} {stall:?}"
+        );
     }
 }
 
@@ -44,5 +51,8 @@ fn a_home_that_is_said_to_be_dead_costs_no_more_than_a_moment() {
             net.push(gone + back, other, Event::Come(home));
         }
     });
-    assert!(copies < 1.05 && stall < times::SILENCE, "{copies} {stall:?}");
+    assert!(
+        copies < 1.05 && stall < times::SILENCE,
+        "{copies} {stall:?}"
+    );
 }

@@ -49,17 +49,29 @@ impl Shown {
             self.stall(100)
         );
         println!("{figures}");
-        assert!(copies[0] <= half && copies[1] <= most && copies[2] <= all, "{figures}");
+        assert!(
+            copies[0] <= half && copies[1] <= most && copies[2] <= all,
+            "{figures}"
+        );
         assert!(self.stall(99) <= stall_max, "{figures}");
     }
 }
 
 /// Plays a scene with every seed. It gets the swarm in the middle of its pull, disturbs it, and returns the nodes whose own
 /// clients do not count.
-#[allow(clippy::disallowed_methods, reason = "the core reads no environment; its tests may be asked for more seeds")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the core reads no environment; its tests may be asked for more seeds"
+)]
 fn play(disturb: impl Fn(&mut Net) -> Vec<usize>) -> Shown {
-    let mut shown = Shown { copies: Vec::new(), stalls: Vec::new() };
-    let seeds = std::env::var(SEEDS_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(SEEDS);
+    let mut shown = Shown {
+        copies: Vec::new(),
+        stalls: Vec::new(),
+    };
+    let seeds = std::env::var(SEEDS_VARIABLE)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(SEEDS);
     for seed in 0..seeds {
         let mut net = Net::new(NODES, PIECES, seed);
         let middle = net.rng.random_range(PIECES / 10..PIECES * 2 / 3);
@@ -68,7 +80,11 @@ fn play(disturb: impl Fn(&mut Net) -> Vec<usize>) -> Shown {
         net.run();
         let copies = f64::from(net.fetched()) / f64::from(PIECES);
         shown.copies.push(copies);
-        let others = net.nodes.iter().enumerate().filter(|(node, _)| !disturbed.contains(node));
+        let others = net
+            .nodes
+            .iter()
+            .enumerate()
+            .filter(|(node, _)| !disturbed.contains(node));
         shown.stalls.extend(others.map(|(_, node)| node.stall));
     }
     shown.copies.sort_by(f64::total_cmp);
@@ -78,7 +94,11 @@ fn play(disturb: impl Fn(&mut Net) -> Vec<usize>) -> Shown {
 
 /// The first so many in rank.
 fn homes(net: &Net, count: usize) -> Vec<usize> {
-    net.homes(0).into_iter().take(count).map(|home| net.index(home)).collect()
+    net.homes(0)
+        .into_iter()
+        .take(count)
+        .map(|home| net.index(home))
+        .collect()
 }
 
 fn kill(net: &mut Net, victims: Vec<usize>) -> Vec<usize> {
@@ -107,7 +127,10 @@ fn the_home_and_its_first_stand_by_die() {
 fn two_that_serve_die() {
     let scene = |net: &mut Net| {
         let homes = homes(net, 3);
-        let victims = (0..NODES).filter(|node| !homes.contains(node)).take(2).collect();
+        let victims = (0..NODES)
+            .filter(|node| !homes.contains(node))
+            .take(2)
+            .collect();
         kill(net, victims)
     };
     play(scene).check("two peers killed", KILLED, ONE_SECOND);
@@ -141,7 +164,11 @@ fn the_swarm_parts_for_fifteen_seconds() {
 fn all_restart_one_after_the_other() {
     let scene = |net: &mut Net| {
         for node in 0..NODES {
-            net.push(Duration::from_millis(200) * node as u32, node, Event::Restart);
+            net.push(
+                Duration::from_millis(200) * node as u32,
+                node,
+                Event::Restart,
+            );
         }
         // Whatever was begun is begun anew by a node of another name.
         (0..2 * NODES).collect()

@@ -11,8 +11,16 @@ fn a_registry_that_gives_only_the_whole_gives_it_once() {
         let mut net = Net::new(count, 200, seed);
         net.whole_only = true;
         net.run();
-        assert_eq!((net.requests, net.fetched()), (1, 200), "seed {seed}: {count} nodes");
-        assert!(net.vain <= 1, "seed {seed}: {count} nodes asked for parts {} times", net.vain);
+        assert_eq!(
+            (net.requests, net.fetched()),
+            (1, 200),
+            "seed {seed}: {count} nodes"
+        );
+        assert!(
+            net.vain <= 1,
+            "seed {seed}: {count} nodes asked for parts {} times",
+            net.vain
+        );
     }
 }
 
@@ -24,7 +32,12 @@ fn another_reads_the_whole_when_its_reader_dies() {
         let reader = net.run_until(50);
         net.push(Duration::ZERO, reader, Event::Kill);
         net.run();
-        assert!(net.fetched() <= 400, "seed {seed}: {} pieces in {} responses", net.fetched(), net.requests);
+        assert!(
+            net.fetched() <= 400,
+            "seed {seed}: {} pieces in {} responses",
+            net.fetched(),
+            net.requests
+        );
     }
 }
 
@@ -36,10 +49,22 @@ fn a_registry_that_works_on_its_answer_is_asked_once() {
         let mut net = Net::new(count, 200, seed);
         net.works = Duration::from_secs(45);
         net.run();
-        assert_eq!((net.asked_at_work, net.fallbacks), (1, 0), "seed {seed}: {count} nodes");
+        assert_eq!(
+            (net.asked_at_work, net.fallbacks),
+            (1, 0),
+            "seed {seed}: {count} nodes"
+        );
         assert_eq!(net.fetched(), 200, "seed {seed}: {count} nodes");
-        let last = net.nodes.iter().filter_map(|node| node.done_at).max().unwrap();
-        assert!(last < net.works + Duration::from_secs(4), "seed {seed}: {count} nodes took {last:?}");
+        let last = net
+            .nodes
+            .iter()
+            .filter_map(|node| node.done_at)
+            .max()
+            .unwrap();
+        assert!(
+            last < net.works + Duration::from_secs(4),
+            "seed {seed}: {count} nodes took {last:?}"
+        );
     }
 }
 
@@ -52,8 +77,16 @@ fn a_pull_outlives_the_credentials_of_all() {
         net.run_until(40);
         net.refuses_from = Some(net.now + WARNING);
         net.run();
-        let last = net.nodes.iter().filter_map(|node| node.done_at).max().unwrap();
-        assert!(last < Duration::from_secs(4), "seed {seed}: {count} nodes took {last:?}");
+        let last = net
+            .nodes
+            .iter()
+            .filter_map(|node| node.done_at)
+            .max()
+            .unwrap();
+        assert!(
+            last < Duration::from_secs(4),
+            "seed {seed}: {count} nodes took {last:?}"
+        );
         assert_eq!(net.fetched(), 400, "seed {seed}: {count} nodes");
     }
 }

@@ -139,7 +139,10 @@ pub(super) struct Net {
 )]
 fn tuning() -> Tuning {
     let mut tuning = Tuning::DEFAULT;
-    for rule in std::env::var("DARTER_WITHOUT").iter().flat_map(|rules| rules.split(',')) {
+    for rule in std::env::var("DARTER_WITHOUT")
+        .iter()
+        .flat_map(|rules| rules.split(','))
+    {
         tuning.without(rule).expect("a rule");
     }
     tuning
@@ -156,7 +159,8 @@ impl Net {
             start,
             now: start,
             id: TaskId::blob(Digest::Sha256([seed as u8; 32])),
-            geometry: Geometry::new(u64::from(pieces) << 18, PieceSize::new(1 << 18).unwrap()).unwrap(),
+            geometry: Geometry::new(u64::from(pieces) << 18, PieceSize::new(1 << 18).unwrap())
+                .unwrap(),
             registry: vec![0; pieces as usize],
             requests: 0,
             fallbacks: 0,
@@ -224,7 +228,8 @@ impl Net {
 
     pub(super) fn push(&mut self, delay: Duration, node: usize, event: Event) {
         self.sequence += 1;
-        self.events.insert((self.now + delay, self.sequence), (node, event));
+        self.events
+            .insert((self.now + delay, self.sequence), (node, event));
     }
 
     pub(super) fn index(&self, id: NodeId) -> usize {
@@ -233,7 +238,13 @@ impl Net {
 
     /// The members in rank, as a node knows them.
     fn ranked(&self, node: usize) -> Vec<NodeId> {
-        rendezvous::order(&self.id, self.nodes[node].view.iter().map(|other| (self.nodes[*other].id, Role::Node)))
+        rendezvous::order(
+            &self.id,
+            self.nodes[node]
+                .view
+                .iter()
+                .map(|other| (self.nodes[*other].id, Role::Node)),
+        )
     }
 
     /// The members that a node asks.
@@ -247,13 +258,19 @@ impl Net {
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        let apart = self.parted.is_some_and(|first| (from < first) != (to < first));
+        let apart = self
+            .parted
+            .is_some_and(|first| (from < first) != (to < first));
         self.nodes[from].alive && self.nodes[to].alive && !apart
     }
 
     /// Runs until every client whose node lives has everything; panics after a minute of virtual time.
     pub(super) fn run(&mut self) {
-        while self.nodes.iter().any(|node| node.alive && node.done_at.is_none()) {
+        while self
+            .nodes
+            .iter()
+            .any(|node| node.alive && node.done_at.is_none())
+        {
             self.step();
         }
     }
@@ -271,7 +288,11 @@ impl Net {
 
     pub(super) fn step(&mut self) {
         let ((at, _), (node, event)) = self.events.pop_first().expect("somebody waits for nothing");
-        assert!(at < self.start + Duration::from_secs(60), "not done after a minute: {:?}", self.state());
+        assert!(
+            at < self.start + Duration::from_secs(60),
+            "not done after a minute: {:?}",
+            self.state()
+        );
         self.now = at;
         let alive = self.nodes[node].alive;
         match (event, &mut self.nodes[node].frozen) {
@@ -289,7 +310,9 @@ impl Net {
     }
 
     fn state(&self) -> Vec<String> {
-        (0..self.nodes.len()).map(|node| format!("{:?}", self.task(node).map(Task::have))).collect()
+        (0..self.nodes.len())
+            .map(|node| format!("{:?}", self.task(node).map(Task::have)))
+            .collect()
     }
 
     pub(super) fn kill(&mut self, node: usize, known: std::ops::Range<u64>) {
@@ -317,7 +340,9 @@ impl Net {
         self.parted = first;
         let count = self.nodes.len();
         if let Some(first) = first {
-            for (one, other) in (0..first).flat_map(|one| (first..count).map(move |other| (one, other))) {
+            for (one, other) in
+                (0..first).flat_map(|one| (first..count).map(move |other| (one, other)))
+            {
                 self.push(IDLE, one, Event::SessionEnds(other));
                 self.push(IDLE, other, Event::SessionEnds(one));
             }

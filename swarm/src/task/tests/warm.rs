@@ -8,16 +8,33 @@ fn pull(nodes: usize, holders: usize, seed: u64) -> (Vec<f64>, Duration) {
     let mut net = Net::new(nodes, PIECES, seed);
     (0..holders).for_each(|holder| net.hold(holder));
     net.run();
-    assert_eq!(net.fetched(), 0, "seed {seed}: nothing comes from the registry");
-    let gave = net.nodes[..holders].iter().map(|holder| f64::from(holder.gave) / f64::from(PIECES)).collect();
-    (gave, net.nodes.iter().filter_map(|node| node.done_at).max().unwrap())
+    assert_eq!(
+        net.fetched(),
+        0,
+        "seed {seed}: nothing comes from the registry"
+    );
+    let gave = net.nodes[..holders]
+        .iter()
+        .map(|holder| f64::from(holder.gave) / f64::from(PIECES))
+        .collect();
+    (
+        gave,
+        net.nodes
+            .iter()
+            .filter_map(|node| node.done_at)
+            .max()
+            .unwrap(),
+    )
 }
 
 #[test]
 fn a_single_holder_gives_little_more_than_one_copy() {
     for seed in 0..5 {
         let (gave, last) = pull(8, 1, seed);
-        assert!(gave[0] <= 1.12 && last <= Duration::from_millis(300), "seed {seed}: {gave:?} copies, {last:?}");
+        assert!(
+            gave[0] <= 1.12 && last <= Duration::from_millis(300),
+            "seed {seed}: {gave:?} copies, {last:?}"
+        );
     }
 }
 
@@ -25,8 +42,11 @@ fn a_single_holder_gives_little_more_than_one_copy() {
 fn several_holders_share_the_load() {
     for (holders, seed) in [(2, 1), (3, 2), (2, 3), (3, 4)] {
         let (gave, last) = pull(16, holders, seed);
-        let (least, most) =
-            gave.iter().fold((f64::MAX, 0.0_f64), |(least, most), gave| (least.min(*gave), most.max(*gave)));
+        let (least, most) = gave
+            .iter()
+            .fold((f64::MAX, 0.0_f64), |(least, most), gave| {
+                (least.min(*gave), most.max(*gave))
+            });
         assert!(most <= least * 1.2, "seed {seed}: {gave:?}");
         assert!(last <= Duration::from_millis(300), "seed {seed}: {last:?}");
     }

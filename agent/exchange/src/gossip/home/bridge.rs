@@ -28,19 +28,35 @@ pub(super) struct Bridge {
 
 impl Bridge {
     pub(super) fn new(transport: Transport, roster: watch::Receiver<Arc<Roster>>) -> Self {
-        Self { transport, roster, under_way: JoinSet::new() }
+        Self {
+            transport,
+            roster,
+            under_way: JoinSet::new(),
+        }
     }
 
     /// Tells others what `home` has to tell them.
     pub(super) fn tell(&mut self, home: &mut Home) {
         let roster = self.roster.borrow().clone();
         for (to, news) in home.poll_news(Instant::now(), |task| next_in_rank(&roster, task)) {
-            let Some(member) = roster.members.get(&to).filter(|_| self.under_way.len() < UNDER_WAY_MAX) else {
+            let Some(member) = roster
+                .members
+                .get(&to)
+                .filter(|_| self.under_way.len() < UNDER_WAY_MAX)
+            else {
                 continue;
             };
-            let (transport, peer) = (self.transport.clone(), Peer { id: to, addr: member.peer });
+            let (transport, peer) = (
+                self.transport.clone(),
+                Peer {
+                    id: to,
+                    addr: member.peer,
+                },
+            );
             self.under_way.spawn(async move {
-                let answer = tokio::time::timeout(times::GONE, ask(&transport, peer, news)).await.ok()??;
+                let answer = tokio::time::timeout(times::GONE, ask(&transport, peer, news))
+                    .await
+                    .ok()??;
                 Some((to, answer))
             });
         }
@@ -48,7 +64,9 @@ impl Bridge {
 
     /// The next answer that has something in it.
     pub(super) async fn answered(bridge: Option<&mut Self>) -> (NodeId, HomeNews) {
-        let Some(bridge) = bridge else { return std::future::pending().await };
+        let Some(bridge) = bridge else {
+            return std::future::pending().await;
+        };
         while let Some(answer) = bridge.under_way.join_next().await {
             if let Ok(Some(answer)) = answer {
                 return answer;
@@ -60,14 +78,23 @@ impl Bridge {
 
 /// The others that may be home of a task, if anybody lacks those before them.
 fn next_in_rank(roster: &Roster, task: &TaskId) -> Vec<NodeId> {
-    let mut order = rendezvous::order(task, roster.members.values().map(|member| (member.id, member.role)));
+    let mut order = rendezvous::order(
+        task,
+        roster
+            .members
+            .values()
+            .map(|member| (member.id, member.role)),
+    );
     order.truncate(Tuning::DEFAULT.homes_told);
     order
 }
 
 async fn ask(transport: &Transport, peer: Peer, news: HomeNews) -> Option<HomeNews> {
     let mut stream = transport.open(peer).await.ok()?;
-    stream.send_last(&Open::Call(Call::Compare(news))).await.ok()?;
+    stream
+        .send_last(&Open::Call(Call::Compare(news)))
+        .await
+        .ok()?;
     match stream.receive::<Reply>().await.ok()?? {
         Reply::Compared(answer) => answer,
         _ => None,

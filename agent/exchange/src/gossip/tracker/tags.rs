@@ -31,16 +31,33 @@ impl TagHomes {
     }
 
     /// What a tag means and how old the answer is, which is less than `fresh`. None: ask the registry, and [`tell`](Self::tell).
-    pub async fn ask(&self, tag: TagId, accepts: Accepts, fresh: Duration) -> Option<(Meaning, Duration)> {
+    pub async fn ask(
+        &self,
+        tag: TagId,
+        accepts: Accepts,
+        fresh: Duration,
+    ) -> Option<(Meaning, Duration)> {
         let home = *self.tracker.homes(&tag.task()).first()?;
         let conversation = async {
             loop {
-                match self.call(home, Call::AskTag { tag, accepts, fresh }).await? {
+                match self
+                    .call(
+                        home,
+                        Call::AskTag {
+                            tag,
+                            accepts,
+                            fresh,
+                        },
+                    )
+                    .await?
+                {
                     // What is too old for this node is nobody's to call young.
                     Reply::Tag(TagAnswer::Means { meaning, age }) => {
                         return Some((meaning, age)).filter(|_| age < fresh);
                     }
-                    Reply::Tag(TagAnswer::Wait { retry_after }) => sleep(retry_after.min(times::SILENCE)).await,
+                    Reply::Tag(TagAnswer::Wait { retry_after }) => {
+                        sleep(retry_after.min(times::SILENCE)).await
+                    }
                     _ => return None,
                 }
             }

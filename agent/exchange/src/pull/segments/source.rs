@@ -14,8 +14,8 @@ use darter_common::metrics::PieceOrigin;
 use darter_store::{Blob, Hashed, Outcome};
 use darter_swarm::times;
 use darter_tracker::{
-    Geometry, Mark, NodeId, PieceIndex, PieceRange, PieceSizeRule, RegisterRequest, ServiceDownRequest, TaskId,
-    Tracker as _,
+    Geometry, Mark, NodeId, PieceIndex, PieceRange, PieceSizeRule, RegisterRequest,
+    ServiceDownRequest, TaskId, Tracker as _,
 };
 use darter_upstream::{OriginError, RangeBody};
 use tokio::sync::watch;
@@ -66,7 +66,12 @@ impl Source {
 
     /// Whether it is still to store the segment that begins there.
     fn is_to_store(&self, offset: u64) -> bool {
-        self.is_open() && self.stored.borrow().as_ref().is_ok_and(|stored| *stored <= offset)
+        self.is_open()
+            && self
+                .stored
+                .borrow()
+                .as_ref()
+                .is_ok_and(|stored| *stored <= offset)
     }
 
     /// A client has been given everything before `offset`.
@@ -80,7 +85,10 @@ impl Source {
         if *stored.borrow().as_ref().map_err(Clone::clone)? > offset {
             return Ok(false);
         }
-        let Ok(stored) = stored.wait_for(|stored| stored.as_ref().map_or(true, |stored| *stored > offset)).await else {
+        let Ok(stored) = stored
+            .wait_for(|stored| stored.as_ref().map_or(true, |stored| *stored > offset))
+            .await
+        else {
             return Ok(false);
         };
         stored.as_ref().map(|_| true).map_err(Clone::clone)
@@ -91,12 +99,18 @@ impl Sources {
     fn note_stored(&self, segment: TaskId) {
         let mut fresh = lock(&self.fresh);
         fresh.truncate(FRESH_MAX - 1);
-        fresh.push_front(Fresh { segment, told: None });
+        fresh.push_front(Fresh {
+            segment,
+            told: None,
+        });
     }
 
     /// The source that is being read under this name.
     pub(super) fn find(&self, name: &TaskId) -> Option<Arc<Source>> {
-        lock(&self.reading).get(name)?.upgrade().filter(|source| source.is_open())
+        lock(&self.reading)
+            .get(name)?
+            .upgrade()
+            .filter(|source| source.is_open())
     }
 
     /// Reads a file, to store it from `offset` on, unless that is being done: two clients may have come to it at once.
@@ -111,7 +125,9 @@ impl Sources {
         }
         // A client that has been given the beginning cannot be left to the source.
         if offset == 0 && reading.len() >= SOURCES_MAX {
-            return Err(PullError::Unsuited { reason: "too many files of unknown length are read".to_owned() });
+            return Err(PullError::Unsuited {
+                reason: "too many files of unknown length are read".to_owned(),
+            });
         }
         claim.is_used = true;
         let ((sender, stored), held) = (watch::channel(Ok(offset)), Arc::<Held>::default());
@@ -125,7 +141,11 @@ impl Sources {
                 drop(sender.send_replace(Err(error)));
             }
         });
-        let source = Arc::new(Source { stored, held, _reading: AbortOnDropHandle::new(job) });
+        let source = Arc::new(Source {
+            stored,
+            held,
+            _reading: AbortOnDropHandle::new(job),
+        });
         reading.insert(name, Arc::downgrade(&source));
         Ok(source)
     }
@@ -144,14 +164,22 @@ impl Claim {
     /// Asks for the right. A node that can ask nobody has it.
     pub(super) async fn ask(file: &File) -> Option<Self> {
         // If the question is given up half-way, the home may have granted it.
-        let mut claim = Self { file: file.clone(), is_held: true, is_used: false };
+        let mut claim = Self {
+            file: file.clone(),
+            is_held: true,
+            is_used: false,
+        };
         claim.is_held = claim.register().await;
         claim.is_held.then_some(claim)
     }
 
     /// A node that has waited for too long reads without a home's consent.
     pub(super) fn without_home(file: &File) -> Self {
-        Self { file: file.clone(), is_held: false, is_used: false }
+        Self {
+            file: file.clone(),
+            is_held: false,
+            is_used: false,
+        }
     }
 
     /// Leaves the right to who has it already at this node.
@@ -161,12 +189,22 @@ impl Claim {
 
     async fn register(&self) -> bool {
         let (tracker, name) = (&self.file.flights.context.tracker, self.file.name);
-        let Some(home) = tracker.homes(&name).first().copied() else { return true };
-        let Ok(geometry) = Geometry::new(1, PieceSizeRule::Auto.piece_size(1)) else { return true };
+        let Some(home) = tracker.homes(&name).first().copied() else {
+            return true;
+        };
+        let Ok(geometry) = Geometry::new(1, PieceSizeRule::Auto.piece_size(1)) else {
+            return true;
+        };
         let mut request = RegisterRequest::new(name, Some(geometry), None);
-        request.runs.push(PieceRange { first: PieceIndex(0), count: 1 });
+        request.runs.push(PieceRange {
+            first: PieceIndex(0),
+            count: 1,
+        });
         Mark::Whole.put(&mut request.runs);
-        tracker.register(home, request).await.is_ok_and(|answer| !answer.leases.is_empty())
+        tracker
+            .register(home, request)
+            .await
+            .is_ok_and(|answer| !answer.leases.is_empty())
     }
 
     /// Keeps it. Where another has it by now, both read on: that costs a copy, and no client waits.
@@ -182,15 +220,23 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         // To the home all claims of this node are one, and another client's reading may need it.
-        if !self.is_held || !self.is_used && self.file.flights.sources.find(&self.file.name).is_some() {
+        if !self.is_held
+            || !self.is_used && self.file.flights.sources.find(&self.file.name).is_some()
+        {
             return;
         }
         let (flights, task) = (self.file.flights.clone(), self.file.name);
         let loops = flights.loops.clone();
         loops.spawn(async move {
-            let Some(home) = flights.context.tracker.homes(&task).first().copied() else { return };
+            let Some(home) = flights.context.tracker.homes(&task).first().copied() else {
+                return;
+            };
             // One that does not hear it notices that nobody renews the claim.
-            let _ = flights.context.tracker.service_down(home, ServiceDownRequest { task }).await;
+            let _ = flights
+                .context
+                .tracker
+                .service_down(home, ServiceDownRequest { task })
+                .await;
         });
     }
 }
@@ -203,7 +249,12 @@ impl File {
         held: &Held,
         stored: &watch::Sender<Result<u64, PullError>>,
     ) -> Result<(), PullError> {
-        let mut body = self.flights.context.upstream.fetch_all(&self.origin).await?;
+        let mut body = self
+            .flights
+            .context
+            .upstream
+            .fetch_all(&self.origin)
+            .await?;
         let (mut offset, mut bytes) = (0, self.cut(&mut body, 0).await?);
         loop {
             let (at, length) = (offset, bytes.len() as u64);
@@ -218,7 +269,11 @@ impl File {
                 if at < from {
                     return Ok(());
                 }
-                let blob = if let Some(here) = here { here } else { self.keep(at, &bytes, held).await? };
+                let blob = if let Some(here) = here {
+                    here
+                } else {
+                    self.keep(at, &bytes, held).await?
+                };
                 lock(held).insert(at, blob);
                 // The last segment may have no byte of the file.
                 drop(stored.send_replace(Ok(offset.max(at + 1))));
@@ -239,7 +294,9 @@ impl File {
         let mut bytes = BytesMut::new();
         while bytes.len() < room {
             inflow.limit.clear().await;
-            let Some(part) = body.read(READ_BYTES.min(room - bytes.len())).await? else { break };
+            let Some(part) = body.read(READ_BYTES.min(room - bytes.len())).await? else {
+                break;
+            };
             inflow.limit.count(part.len() as u64);
             inflow.account.add_registry(part.len() as u64);
             bytes.extend_from_slice(&part);
@@ -251,13 +308,19 @@ impl File {
     /// Finds what is here of a segment that was read, and compares it: a source may have made another file meanwhile, and call it the
     /// same version.
     async fn compare(&self, offset: u64, bytes: &Bytes) -> Result<Option<Arc<Blob>>, PullError> {
-        let Some(blob) = self.flights.whole(&self.segment(offset)) else { return Ok(None) };
+        let Some(blob) = self.flights.whole(&self.segment(offset)) else {
+            return Ok(None);
+        };
         let mut same = blob.geometry().length() == bytes.len() as u64;
         for (piece, part) in pieces(*blob.geometry(), bytes) {
             let (proof, _) = blob.piece(piece).await?;
             same &= proof.digest == Hashed::of(part).await?.digest();
         }
-        if same { Ok(Some(blob)) } else { Err(OriginError::Changed.into()) }
+        if same {
+            Ok(Some(blob))
+        } else {
+            Err(OriginError::Changed.into())
+        }
     }
 
     /// Stores a segment, vouches for it, and makes it known.
@@ -274,11 +337,18 @@ impl File {
         let geometry = *blob.geometry();
         for (piece, part) in pieces(geometry, bytes) {
             let part = Hashed::of(part).await?;
-            let proof = flights.context.node.sign_piece(&task, &geometry, piece, part.digest());
-            blob.write(piece, &proof, part, PieceOrigin::Registry).await?;
+            let proof = flights
+                .context
+                .node
+                .sign_piece(&task, &geometry, piece, part.digest());
+            blob.write(piece, &proof, part, PieceOrigin::Registry)
+                .await?;
         }
         // It fails only if the blob is gone.
-        let _ = blob.state().wait_for(|progress| progress.outcome != Outcome::Incomplete).await;
+        let _ = blob
+            .state()
+            .wait_for(|progress| progress.outcome != Outcome::Incomplete)
+            .await;
         flights.sources.note_stored(task);
         self.tell_homes().await;
         Ok(blob)
@@ -287,11 +357,22 @@ impl File {
     /// Tells the homes of the last segments that they are here, and again where another has become the home.
     async fn tell_homes(&self) {
         let (flights, mut told) = (&self.flights, Vec::new());
-        let fresh: Vec<_> = lock(&flights.sources.fresh).iter().map(|fresh| (fresh.segment, fresh.told)).collect();
+        let fresh: Vec<_> = lock(&flights.sources.fresh)
+            .iter()
+            .map(|fresh| (fresh.segment, fresh.told))
+            .collect();
         for (segment, before) in fresh {
-            let home = flights.context.tracker.homes(&segment).first().copied().filter(|home| before != Some(*home));
+            let home = flights
+                .context
+                .tracker
+                .homes(&segment)
+                .first()
+                .copied()
+                .filter(|home| before != Some(*home));
             if let Some((home, (geometry, have))) = home.zip(flights.context.store.look(&segment))
-                && flights.make_known(home, (segment, geometry, have), false).await
+                && flights
+                    .make_known(home, (segment, geometry, have), false)
+                    .await
             {
                 told.push((segment, home));
             }
@@ -305,9 +386,11 @@ impl File {
 
 /// A segment's pieces; none past its end, where another segment is under the same name.
 fn pieces(geometry: Geometry, bytes: &Bytes) -> impl Iterator<Item = (PieceIndex, Bytes)> {
-    (0..geometry.pieces()).map(PieceIndex).map_while(move |piece| {
-        let at = geometry.offset(piece) as usize;
-        let end = at + geometry.piece_length(piece) as usize;
-        (end <= bytes.len()).then(|| (piece, bytes.slice(at..end)))
-    })
+    (0..geometry.pieces())
+        .map(PieceIndex)
+        .map_while(move |piece| {
+            let at = geometry.offset(piece) as usize;
+            let end = at + geometry.piece_length(piece) as usize;
+            (end <= bytes.len()).then(|| (piece, bytes.slice(at..end)))
+        })
 }

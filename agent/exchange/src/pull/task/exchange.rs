@@ -14,12 +14,22 @@ use crate::pull::place::Place;
 
 impl Driver {
     /// Begins to speak and listen in a session.
-    pub(super) fn talk(&mut self, peer: NodeId, sender: Sender, receiver: Receiver, first: SessionFrame) {
+    pub(super) fn talk(
+        &mut self,
+        peer: NodeId,
+        sender: Sender,
+        receiver: Receiver,
+        first: SessionFrame,
+    ) {
         let flight = self.flight.clone();
         let session = self.sessions.begin(peer, sender, first);
-        self.spawn(
-            async move { Event::SessionEnded(peer, session, execute::listen(receiver, peer, &flight.events).await) },
-        );
+        self.spawn(async move {
+            Event::SessionEnded(
+                peer,
+                session,
+                execute::listen(receiver, peer, &flight.events).await,
+            )
+        });
     }
 
     pub(super) fn connect(&mut self, peer: NodeId) {
@@ -33,13 +43,28 @@ impl Driver {
 
     pub(super) fn ask(&mut self, peer: NodeId) {
         let Some(address) = self.context().tracker.peer(peer) else {
-            return self.pull.task.handle_turn_failed(peer, Some(ErrorKind::Unreachable), Instant::now());
+            return self.pull.task.handle_turn_failed(
+                peer,
+                Some(ErrorKind::Unreachable),
+                Instant::now(),
+            );
         };
         let (flights, holds) = (self.flights.clone(), self.pull.task.have().count());
-        let (task, bytes) = (*self.flight.blob.task(), self.flight.blob.geometry().piece_size().bytes());
+        let (task, bytes) = (
+            *self.flight.blob.task(),
+            self.flight.blob.geometry().piece_size().bytes(),
+        );
         let whom = (address, self.turns.line(peer));
-        let job = self
-            .spawn(async move { execute::ask(&flights.context, &flights.places, task, whom, (holds, bytes)).await });
+        let job = self.spawn(async move {
+            execute::ask(
+                &flights.context,
+                &flights.places,
+                task,
+                whom,
+                (holds, bytes),
+            )
+            .await
+        });
         self.turns.ask(peer, job);
     }
 
@@ -55,7 +80,12 @@ impl Driver {
         self.turns.answered(peer);
         self.perform();
         let now = Instant::now();
-        match self.pull.task.handle_turn(peer, turn.rather, place.is_some(), now).zip(place) {
+        match self
+            .pull
+            .task
+            .handle_turn(peer, turn.rather, place.is_some(), now)
+            .zip(place)
+        {
             Some((piece, place)) => self.take(peer, piece, turn, place, now),
             None => self.pass(peer, turn.line, now),
         }
@@ -63,12 +93,19 @@ impl Driver {
 
     fn take(&mut self, peer: NodeId, piece: PieceIndex, turn: Turn, place: Place, now: Instant) {
         let Some(address) = self.context().tracker.peer(peer) else {
-            return self.pull.task.handle_piece_failed(peer, piece, Some(ErrorKind::Unreachable), now);
+            return self.pull.task.handle_piece_failed(
+                peer,
+                piece,
+                Some(ErrorKind::Unreachable),
+                now,
+            );
         };
         let whom = (address, turn.ticket);
         self.turns.keep(peer, turn.line, now);
         let (flights, flight) = (self.flights.clone(), self.flight.clone());
-        let job = self.spawn(async move { execute::take(&flights.context, &flight, whom, place, piece).await });
+        let job = self.spawn(async move {
+            execute::take(&flights.context, &flight, whom, place, piece).await
+        });
         self.turns.take(peer, piece, job);
     }
 

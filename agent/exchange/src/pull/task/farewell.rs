@@ -4,8 +4,8 @@ use darter_store::Outcome;
 use darter_swarm::pull::Progress;
 use darter_swarm::times;
 use darter_tracker::{
-    Added, ClientErrorRequest, ErrorKind, EventBody, PieceIndex, PieceRange, RegisterRequest, ReportPieceRequest,
-    ServiceDownRequest, Tracker as _,
+    Added, ClientErrorRequest, ErrorKind, EventBody, PieceIndex, PieceRange, RegisterRequest,
+    ReportPieceRequest, ServiceDownRequest, Tracker as _,
 };
 use tokio::task::JoinSet;
 
@@ -22,8 +22,12 @@ impl Driver {
             return;
         }
         let whole = self.flight.blob.state().borrow().outcome == Outcome::Complete;
-        let Some(Progress { first, quarters }) = self.pull.poll_progress(whole) else { return };
-        let Some(gossip) = &self.context().gossip else { return };
+        let Some(Progress { first, quarters }) = self.pull.poll_progress(whole) else {
+            return;
+        };
+        let Some(gossip) = &self.context().gossip else {
+            return;
+        };
         let (task, geometry) = (*self.flight.blob.task(), self.pull.task.geometry());
         if first {
             gossip.publish(EventBody::Length { task, geometry });
@@ -44,21 +48,42 @@ impl Driver {
         async move {
             let told = if let Some(home) = home {
                 let pieces = PieceRange::gather(have.iter());
-                let request = ReportPieceRequest { task, lease: None, pieces, release: false, pause: Added::default() };
+                let request = ReportPieceRequest {
+                    task,
+                    lease: None,
+                    pieces,
+                    release: false,
+                    pause: Added::default(),
+                };
                 tracker.report_piece(home, request).await.map(|_| home)
             } else {
                 // Fetched from the registry alone: the home does not know this node yet. An isolated node tries as well.
-                let Some(home) = tracker.homes_if_reached(&task).first().copied() else { return };
+                let Some(home) = tracker.homes_if_reached(&task).first().copied() else {
+                    return;
+                };
                 let request = RegisterRequest::new(task, Some(geometry), Some(have));
                 tracker.register(home, request).await.map(|_| home)
             };
             let home = match told {
                 Ok(home) => home,
-                Err(error) => return tracing::debug!(%task, %error, "the home could not be told that the blob is here"),
+                Err(error) => {
+                    return tracing::debug!(%task, %error, "the home could not be told that the blob is here");
+                }
             };
             for (piece, proof) in wrong {
-                let (peer, pieces) = (proof.signer.node(), vec![PieceRange { first: piece, count: 1 }]);
-                let request = ClientErrorRequest { task, peer, pieces, kind: ErrorKind::Mismatch };
+                let (peer, pieces) = (
+                    proof.signer.node(),
+                    vec![PieceRange {
+                        first: piece,
+                        count: 1,
+                    }],
+                );
+                let request = ClientErrorRequest {
+                    task,
+                    peer,
+                    pieces,
+                    kind: ErrorKind::Mismatch,
+                };
                 if let Err(error) = tracker.report_error(home, request).await {
                     tracing::debug!(%task, %peer, %error, "the home could not be told of a failure");
                 }
@@ -72,7 +97,11 @@ impl Driver {
             // It is counted in what is said of the file.
             return;
         }
-        let others = self.context().tracker.roster().is_some_and(|roster| !roster.borrow().members.is_empty());
+        let others = self
+            .context()
+            .tracker
+            .roster()
+            .is_some_and(|roster| !roster.borrow().members.is_empty());
         let reason = self.standing.reason.or((!others).then_some(Reason::Alone));
         let blob = &self.flight.blob;
         let statement = self.flight.inflow.account.close(
@@ -83,24 +112,47 @@ impl Driver {
         );
         statement.log(blob.task(), outcome);
         let context = self.context();
-        context.traces.pull(blob.task(), context.node.id(), || statement.step(outcome));
+        context
+            .traces
+            .pull(blob.task(), context.node.id(), || statement.step(outcome));
         let ended = statement.ended(blob.task(), self.name(), outcome);
-        self.flights.past.note(ended, Some(self.look(outcome.as_ref().err())));
+        self.flights
+            .past
+            .note(ended, Some(self.look(outcome.as_ref().err())));
     }
 
     /// The image or file, for people.
     fn name(&self) -> String {
-        let named = self.flight.blob.task().content().and_then(|digest| self.flights.names().of(&digest));
-        let begun_for = || self.standing.begun_for.as_ref().map(|[_, whole]| whole.clone());
-        named.or_else(begun_for).unwrap_or_else(|| self.standing.what())
+        let named = self
+            .flight
+            .blob
+            .task()
+            .content()
+            .and_then(|digest| self.flights.names().of(&digest));
+        let begun_for = || {
+            self.standing
+                .begun_for
+                .as_ref()
+                .map(|[_, whole]| whole.clone())
+        };
+        named
+            .or_else(begun_for)
+            .unwrap_or_else(|| self.standing.what())
     }
 
     /// How it is, or why it has ended early.
     pub(super) fn look(&self, error: Option<&PullError>) -> Live {
         let (blob, trail) = (&self.flight.blob, &self.flight.trail);
-        let Received { from_peers, from_source } = self.flight.inflow.account.received();
+        let Received {
+            from_peers,
+            from_source,
+        } = self.flight.inflow.account.received();
         let me = trail.holder(self.context().node.id(), &blob.held());
-        let others = self.pull.task.neighbours().map(|(node, offers)| trail.holder(node, offers));
+        let others = self
+            .pull
+            .task
+            .neighbours()
+            .map(|(node, offers)| trail.holder(node, offers));
         Live {
             task: blob.task().to_string(),
             what: self.standing.what(),
@@ -129,14 +181,19 @@ impl Driver {
         let mut last_words = JoinSet::new();
         if outcome.is_ok() {
             // The last pieces may not have reached the core before the digest matched.
-            let all = vec![PieceRange { first: PieceIndex(0), count: self.pull.task.geometry().pieces() }];
+            let all = vec![PieceRange {
+                first: PieceIndex(0),
+                count: self.pull.task.geometry().pieces(),
+            }];
             self.sessions.tell(&all, |_| true);
             last_words.spawn(self.tell_complete());
         } else if let Some(home) = self.pull.task.home() {
             let tracker = self.context().tracker.clone();
             last_words.spawn(async move {
                 // A home that cannot be told finds out by what it names this node for.
-                let _ = tracker.service_down(home, ServiceDownRequest { task }).await;
+                let _ = tracker
+                    .service_down(home, ServiceDownRequest { task })
+                    .await;
             });
         }
         // A refusal is worth nothing to a later client of the same pull, so the pull is closed to newcomers first.

@@ -12,9 +12,14 @@ use crate::pull::account::Reason;
 impl Driver {
     /// Lets the core know who of those who owe an answer is alive: packets come from them, if only acknowledgements.
     pub(super) fn feel_pulse(&mut self) {
-        let Some(transport) = self.context().transport.clone() else { return };
+        let Some(transport) = self.context().transport.clone() else {
+            return;
+        };
         let packets = &mut self.packets;
-        self.pull.handle_pulse(|debtors| packets.since(debtors, |peer| transport.received(peer)), Instant::now());
+        self.pull.handle_pulse(
+            |debtors| packets.since(debtors, |peer| transport.received(peer)),
+            Instant::now(),
+        );
     }
 
     /// Goes on with the registry alone while this node isolates itself.
@@ -36,8 +41,12 @@ impl Driver {
         match event {
             Event::Unreachable(peer)
             | Event::NoTurn(peer, Some(ErrorKind::Unreachable))
-            | Event::PieceFailed(peer, _, Some(ErrorKind::Unreachable)) => tracker.member_failed(*peer),
-            Event::Session(_) | Event::Connected(_) | Event::Turn(..) | Event::Piece(..) => tracker.member_answered(),
+            | Event::PieceFailed(peer, _, Some(ErrorKind::Unreachable)) => {
+                tracker.member_failed(*peer)
+            }
+            Event::Session(_) | Event::Connected(_) | Event::Turn(..) | Event::Piece(..) => {
+                tracker.member_answered()
+            }
             _ => {}
         }
     }
@@ -45,12 +54,20 @@ impl Driver {
     /// The registry that this pull would ask now.
     pub(super) fn registry(&self) -> Option<RegistryTag> {
         let origin = self.origins.best()?;
-        self.context().upstream.origin_of(&origin.url).ok().map(|origin| RegistryTag::of(&origin))
+        self.context()
+            .upstream
+            .origin_of(&origin.url)
+            .ok()
+            .map(|origin| RegistryTag::of(&origin))
     }
 
     /// Drops a pause that is about another registry than the one this pull uses.
     pub(super) fn drop_foreign_pause(&mut self, response: &mut PullPieceResponse) {
-        if let PullPieceResponse::Wait { retry_after, paused, .. } = response
+        if let PullPieceResponse::Wait {
+            retry_after,
+            paused,
+            ..
+        } = response
             && let (Some(pause), Some(registry)) = (paused.0, self.registry())
             && pause.registry != registry
         {
@@ -69,6 +86,10 @@ impl Driver {
         let tracker = self.context().tracker.clone();
         let homes = tracker.homes(self.flight.blob.task());
         let known = homes.clone();
-        self.pull.handle_members(homes, |home| known.contains(&home) || tracker.peer(home).is_some(), now);
+        self.pull.handle_members(
+            homes,
+            |home| known.contains(&home) || tracker.peer(home).is_some(),
+            now,
+        );
     }
 }

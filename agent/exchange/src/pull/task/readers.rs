@@ -25,14 +25,23 @@ pub(in crate::pull) fn part(geometry: &Geometry, bytes: &Range<u64>) -> Option<P
     if to_the_end && (bytes.start == 0 || bytes.end - bytes.start > TAIL_BYTES_MAX) {
         return None;
     }
-    let (first, last) = (geometry.piece_at(bytes.start), geometry.piece_at(bytes.end.saturating_sub(1)));
+    let (first, last) = (
+        geometry.piece_at(bytes.start),
+        geometry.piece_at(bytes.end.saturating_sub(1)),
+    );
     let next = u32::from(last > first);
     let end = (last.0 + 1 + next).min(geometry.pieces());
-    Some(PieceRange { first, count: end - first.0 })
+    Some(PieceRange {
+        first,
+        count: end - first.0,
+    })
 }
 
 /// What is wanted if these parts are; `None` is everything.
-pub(super) fn together(pieces: u32, parts: impl IntoIterator<Item = Option<PieceRange>>) -> Option<Bitmap> {
+pub(super) fn together(
+    pieces: u32,
+    parts: impl IntoIterator<Item = Option<PieceRange>>,
+) -> Option<Bitmap> {
     let mut wanted = Bitmap::new(pieces);
     for part in parts {
         for piece in part?.iter() {
@@ -54,7 +63,11 @@ pub(super) struct Readers {
 
 impl Readers {
     pub(super) fn new(now: Instant) -> Self {
-        Self { at: BTreeMap::new(), ahead: false, gone_since: Some(now) }
+        Self {
+            at: BTreeMap::new(),
+            ahead: false,
+            gone_since: Some(now),
+        }
     }
 
     /// A client has come, and takes its seat in a moment.
@@ -82,7 +95,12 @@ impl Readers {
         let before = std::mem::replace(&mut self.at, at);
         let given_up = std::mem::replace(&mut self.ahead, ahead) && !ahead;
         // The client of what was fetched ahead and is given up may be coming for it at this moment.
-        let since = if given_up { now.checked_sub(times::TIMEOUT - times::PAUSE).unwrap_or(now) } else { now };
+        let since = if given_up {
+            now.checked_sub(times::TIMEOUT - times::PAUSE)
+                .unwrap_or(now)
+        } else {
+            now
+        };
         self.gone_since = (self.at.is_empty() && !ahead).then(|| self.gone_since.unwrap_or(since));
         before
     }
@@ -93,7 +111,12 @@ impl Driver {
     pub(super) fn seat_readers(&mut self) {
         let now = Instant::now();
         let reading = self.flight.reading();
-        for gone in self.readers.at.keys().filter(|id| !reading.contains_key(id)) {
+        for gone in self
+            .readers
+            .at
+            .keys()
+            .filter(|id| !reading.contains_key(id))
+        {
             self.pull.task.handle_reader_gone(*gone, now);
         }
         let ahead = self.flight.ahead.load(Ordering::Acquire) > 0;
@@ -101,19 +124,27 @@ impl Driver {
         if ahead {
             self.pull.task.handle_parts(None, now);
         } else if !reading.is_empty() {
-            self.pull.task.handle_parts(together(pieces, reading.values().map(|reader| reader.part)), now);
+            self.pull.task.handle_parts(
+                together(pieces, reading.values().map(|reader| reader.part)),
+                now,
+            );
         } else if !self.readers.at.is_empty() && self.pull.task.wants_parts() {
             // Who reads parts comes again for others. Who wants the whole comes again for the rest, which is fetched on for a while.
             self.pull.task.handle_parts(Some(Bitmap::new(pieces)), now);
         }
-        let reading = reading.into_iter().map(|(id, reader)| (id, reader.at)).collect();
+        let reading = reading
+            .into_iter()
+            .map(|(id, reader)| (id, reader.at))
+            .collect();
         let before = self.readers.change(reading, ahead, now);
         for (id, piece) in &self.readers.at {
             if before.get(id) != Some(piece) {
                 self.pull.task.handle_reader(*id, *piece, now);
             }
         }
-        self.pull.task.handle_background(ahead && self.readers.at.is_empty(), now);
+        self.pull
+            .task
+            .handle_background(ahead && self.readers.at.is_empty(), now);
     }
 }
 
@@ -129,7 +160,12 @@ mod tests {
     #[test]
     fn who_reads_a_few_bytes_wants_their_piece_and_who_reads_to_the_end_wants_all() {
         let geometry = Geometry::new(100 * MIB + 5, PieceSize::new(1 << 20).unwrap()).unwrap();
-        let run = |first, count| Some(PieceRange { first: PieceIndex(first), count });
+        let run = |first, count| {
+            Some(PieceRange {
+                first: PieceIndex(first),
+                count,
+            })
+        };
         for (bytes, wanted) in [
             (0..2, run(0, 1)),
             (3 * MIB..4 * MIB, run(3, 1)),
@@ -142,7 +178,10 @@ mod tests {
             assert_eq!(part(&geometry, &bytes), wanted, "{bytes:?}");
         }
         let wanted = together(8, [run(1, 2), run(2, 2)]).unwrap();
-        assert_eq!(wanted.iter().map(|piece| piece.0).collect::<Vec<_>>(), [1, 2, 3]);
+        assert_eq!(
+            wanted.iter().map(|piece| piece.0).collect::<Vec<_>>(),
+            [1, 2, 3]
+        );
         assert_eq!(together(8, [run(1, 2), None]), None);
     }
 }

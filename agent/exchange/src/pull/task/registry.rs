@@ -30,13 +30,31 @@ impl Driver {
     pub(super) fn fetch(&mut self, run: RunId, pieces: PieceRange) {
         let Some(origin) = self.origins.best().cloned() else {
             // Nobody has lent credentials, or all of them were refused.
-            return self.pull.task.handle_origin_failed(run, OriginFailure::Refused, Instant::now());
+            return self.pull.task.handle_origin_failed(
+                run,
+                OriginFailure::Refused,
+                Instant::now(),
+            );
         };
-        let order = execute::Order { origin: origin.clone(), run, pieces, awaited: self.readers.await_any(pieces) };
+        let order = execute::Order {
+            origin: origin.clone(),
+            run,
+            pieces,
+            awaited: self.readers.await_any(pieces),
+        };
         let (credits, granted) = mpsc::channel(CREDITS_MAX);
         let (flights, flight) = (self.flights.clone(), self.flight.clone());
-        let job = self.spawn(async move { execute::fetch(&flights.context, &flight, order, granted).await });
-        self.runs.insert(run, OpenRun { credits, job, origin, pieces });
+        let job = self
+            .spawn(async move { execute::fetch(&flights.context, &flight, order, granted).await });
+        self.runs.insert(
+            run,
+            OpenRun {
+                credits,
+                job,
+                origin,
+                pieces,
+            },
+        );
     }
 
     pub(super) fn origin_failed(
@@ -48,10 +66,13 @@ impl Driver {
     ) -> Result<(), PullError> {
         let asked = self.runs.remove(&run);
         self.standing.last_trouble = error.to_string();
-        self.standing.limited_since =
-            matches!(error, OriginError::Busy { .. }).then(|| self.standing.limited_since.unwrap_or_else(Instant::now));
+        self.standing.limited_since = matches!(error, OriginError::Busy { .. })
+            .then(|| self.standing.limited_since.unwrap_or_else(Instant::now));
         if matches!(error, OriginError::NoRange) {
-            let whole = PieceRange { first: darter_tracker::PieceIndex(0), count: self.pull.task.geometry().pieces() };
+            let whole = PieceRange {
+                first: darter_tracker::PieceIndex(0),
+                count: self.pull.task.geometry().pieces(),
+            };
             match asked {
                 Some(asked) if asked.pieces == whole => return Err(PullError::NoRange),
                 Some(_) => {}
@@ -59,19 +80,23 @@ impl Driver {
                 None => return Ok(()),
             }
             // A cache that does not have the blob yet, most likely: what it gives is the whole.
-            self.pull.task.handle_origin_failed(run, OriginFailure::WholeOnly, now);
+            self.pull
+                .task
+                .handle_origin_failed(run, OriginFailure::WholeOnly, now);
             return Ok(());
         }
         if error.is_for_client() {
-            return Err(PullError::Unsuited { reason: error.to_string() });
+            return Err(PullError::Unsuited {
+                reason: error.to_string(),
+            });
         }
         self.standing.troubles += match error {
             // The registry is there but cannot serve: if it goes on like that, the client is to hear it.
-            OriginError::Busy { answer: Some(_), status: StatusCode::SERVICE_UNAVAILABLE, retry_after }
-                if *retry_after <= times::STALE =>
-            {
-                1
-            }
+            OriginError::Busy {
+                answer: Some(_),
+                status: StatusCode::SERVICE_UNAVAILABLE,
+                retry_after,
+            } if *retry_after <= times::STALE => 1,
             // The whole cluster waits, and so does the client.
             OriginError::Busy { retry_after, .. } if *retry_after <= times::STALE => 0,
             // A registry that wants to be left alone for longer says so to the client itself.

@@ -49,7 +49,9 @@ impl Sessions {
 
     /// Tells the neighbours that are `meant` which pieces are here. One that does not read its news is cut off rather than waited for.
     pub(super) fn tell(&mut self, pieces: &[PieceRange], meant: impl Fn(&NodeId) -> bool) {
-        self.open.retain(|(peer, _), news| !meant(peer) || news.try_send(SessionFrame::Have(pieces.to_vec())).is_ok());
+        self.open.retain(|(peer, _), news| {
+            !meant(peer) || news.try_send(SessionFrame::Have(pieces.to_vec())).is_ok()
+        });
     }
 
     /// Waits until nothing more is said to one of them; for ever while there is none.

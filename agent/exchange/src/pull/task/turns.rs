@@ -51,7 +51,12 @@ impl Turns {
     /// A piece has not come: the turn may be left, and others shall have it. But not those of other pieces.
     pub(super) fn failed(&mut self, peer: NodeId, piece: PieceIndex) {
         self.pieces.remove(&(peer, piece));
-        if self.pieces.range((peer, PieceIndex(0))..=(peer, PieceIndex(u32::MAX))).next().is_none() {
+        if self
+            .pieces
+            .range((peer, PieceIndex(0))..=(peer, PieceIndex(u32::MAX)))
+            .next()
+            .is_none()
+        {
             self.lines.remove(&peer);
         }
     }
@@ -75,7 +80,8 @@ impl Turns {
 
     /// Gives up lines that nobody has used for a while. Their other ends keep them longer.
     pub(super) fn leave_lines(&mut self) {
-        self.lines.retain(|_, (_, since)| since.elapsed() < times::PAUSE);
+        self.lines
+            .retain(|_, (_, since)| since.elapsed() < times::PAUSE);
     }
 
     /// Gives up what is on its way. Turns that were not used are others'.

@@ -6,17 +6,35 @@ const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 impl Front {
     fn manifest(&self, who: &[(&str, &str)], letter: char) -> BlobOrigin {
-        origin(&format!("{}/v2/a/manifests/{}", self.base, digest(letter)), who)
+        origin(
+            &format!("{}/v2/a/manifests/{}", self.base, digest(letter)),
+            who,
+        )
     }
 
     async fn ask_manifest(&self, who: &[(&str, &str)], letter: char) -> Verdict {
-        self.authorizer.blob(&self.manifest(who, letter), &self.repository("a"), &digest(letter)).await
+        self.authorizer
+            .blob(
+                &self.manifest(who, letter),
+                &self.repository("a"),
+                &digest(letter),
+            )
+            .await
     }
 
     fn hold_manifest(&self, who: &[(&str, &str)], letter: char, listed: char) {
-        let body = format!(r#"{{"layers":[{{"digest":"{}","size":5}}]}}"#, digest(listed));
+        let body = format!(
+            r#"{{"layers":[{{"digest":"{}","size":5}}]}}"#,
+            digest(listed)
+        );
         let (origin, repository) = (self.manifest(who, letter), self.repository("a"));
-        self.authorizer.note_held_manifest(&origin, &repository, &digest(letter), IMAGE, body.as_bytes());
+        self.authorizer.note_held_manifest(
+            &origin,
+            &repository,
+            &digest(letter),
+            IMAGE,
+            body.as_bytes(),
+        );
     }
 }
 
@@ -41,11 +59,16 @@ async fn a_held_manifest_speaks_no_longer_than_the_registry_did() {
 async fn what_a_tag_was_said_to_mean_may_be_had_by_him_who_was_told() {
     let front = Front::start(WhenRegistryDown::Seen, alices).await;
     let mut said = HeaderMap::new();
-    said.insert("docker-content-digest", digest('d').to_string().parse().unwrap());
+    said.insert(
+        "docker-content-digest",
+        digest('d').to_string().parse().unwrap(),
+    );
     said.insert("content-length", LENGTH.into());
     said.insert("content-type", IMAGE.parse().unwrap());
     let alice = front.manifest(ALICE, 'd').headers;
-    front.authorizer.saw_manifest_head(&front.repository("a"), &alice, &said);
+    front
+        .authorizer
+        .saw_manifest_head(&front.repository("a"), &alice, &said);
     match front.ask_manifest(ALICE, 'd').await {
         Verdict::Granted { length, headers } => {
             assert!(length == LENGTH && headers[CONTENT_TYPE] == IMAGE);
@@ -53,7 +76,10 @@ async fn what_a_tag_was_said_to_mean_may_be_had_by_him_who_was_told() {
         other => panic!("{other:?}"),
     }
     assert_eq!(front.questions(), 0);
-    assert!(!matches!(front.ask_manifest(BOB, 'd').await, Verdict::Granted { .. }), "it was not said to him");
+    assert!(
+        !matches!(front.ask_manifest(BOB, 'd').await, Verdict::Granted { .. }),
+        "it was not said to him"
+    );
     granted(&front.ask(ALICE, "a", 'd').await);
     assert!(front.questions() >= 2, "nor of the blob of that digest");
 }
@@ -62,12 +88,21 @@ async fn what_a_tag_was_said_to_mean_may_be_had_by_him_who_was_told() {
 async fn every_warning_of_the_registry_is_said_again() {
     let warnings = ["299 - \"a\"", "299 - \"b\""];
     let front = Front::start(WhenRegistryDown::Seen, move |_| {
-        let headers = [("content-length", "5"), ("warning", warnings[0]), ("warning", warnings[1])];
+        let headers = [
+            ("content-length", "5"),
+            ("warning", warnings[0]),
+            ("warning", warnings[1]),
+        ];
         Reply::Say(reply(200, &headers, b""))
     })
     .await;
-    let Verdict::Granted { headers, .. } = front.ask(ALICE, "a", 'd').await else { panic!("not granted") };
-    assert!(headers.get_all("warning").iter().eq(warnings), "{headers:?}");
+    let Verdict::Granted { headers, .. } = front.ask(ALICE, "a", 'd').await else {
+        panic!("not granted")
+    };
+    assert!(
+        headers.get_all("warning").iter().eq(warnings),
+        "{headers:?}"
+    );
 }
 
 /// A yes to the one is no yes to the other: a registry need not give a manifest as a blob.
@@ -96,12 +131,22 @@ async fn while_the_registry_is_down_a_manifest_has_no_type_and_names_its_blobs_t
                     assert!(may && length == LENGTH, "{policy:?} {who:?}");
                     assert!(!headers.contains_key(CONTENT_TYPE));
                 }
-                other => assert!(!may && matches!(other, Verdict::Unavailable(_)), "{policy:?} {who:?} {other:?}"),
+                other => assert!(
+                    !may && matches!(other, Verdict::Unavailable(_)),
+                    "{policy:?} {who:?} {other:?}"
+                ),
             }
             front.hold_manifest(who, 'd', 'e');
             let verdict = front.ask(who, "a", 'e').await;
-            assert_eq!(matches!(verdict, Verdict::Granted { length: 5, .. }), may, "{policy:?} {who:?} {verdict:?}");
-            assert!(matches!(front.ask(who, "b", 'e').await, Verdict::Unavailable(_)), "{policy:?} {who:?}");
+            assert_eq!(
+                matches!(verdict, Verdict::Granted { length: 5, .. }),
+                may,
+                "{policy:?} {who:?} {verdict:?}"
+            );
+            assert!(
+                matches!(front.ask(who, "b", 'e').await, Verdict::Unavailable(_)),
+                "{policy:?} {who:?}"
+            );
         }
     }
 }

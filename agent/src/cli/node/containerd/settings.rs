@@ -13,7 +13,11 @@ use crate::cli::node::record::Root;
 use crate::cli::node::toml;
 
 /// The plugin that has the registries' settings, by version of the file: 1, 2, and 3 of containerd 2.
-pub(super) const PLUGINS: [&str; 3] = ["cri", "io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
+pub(super) const PLUGINS: [&str; 3] = [
+    "cri",
+    "io.containerd.grpc.v1.cri",
+    "io.containerd.cri.v1.images",
+];
 
 /// How many files are read: each import may have imports.
 const FILES_MAX: usize = 100;
@@ -41,44 +45,78 @@ impl Settings {
             if known.len() == FILES_MAX || !known.insert(path.clone()) {
                 continue;
             }
-            let Some(text) = root.read(&path)? else { continue };
+            let Some(text) = root.read(&path)? else {
+                continue;
+            };
             // The error names the file.
             toml(&path, Some(&text))?;
             let document = Document::parse(text.clone())?;
-            for import in document.get("imports").and_then(Item::as_array).into_iter().flatten() {
-                let import = path.with_file_name("").join(import.as_str().unwrap_or_default());
+            for import in document
+                .get("imports")
+                .and_then(Item::as_array)
+                .into_iter()
+                .flatten()
+            {
+                let import = path
+                    .with_file_name("")
+                    .join(import.as_str().unwrap_or_default());
                 pending.extend(root.matching(&import)?);
             }
-            read.push(File { path, text, document });
+            read.push(File {
+                path,
+                text,
+                document,
+            });
         }
         Ok(Self { files: read })
     }
 
     /// The same as containerd 1 has it: of what several files say of a plugin only the last file's counts, as a whole.
     pub(super) fn of_last_file(self) -> Self {
-        let last = self.files.iter().rposition(|file| file.settings().is_some());
+        let last = self
+            .files
+            .iter()
+            .rposition(|file| file.settings().is_some());
         let counts = |(at, file): &(usize, File)| Some(*at) == last || file.settings().is_none();
-        Self { files: self.files.into_iter().enumerate().filter(counts).map(|(_, file)| file).collect() }
+        Self {
+            files: self
+                .files
+                .into_iter()
+                .enumerate()
+                .filter(counts)
+                .map(|(_, file)| file)
+                .collect(),
+        }
     }
 
     /// Where containerd is told to look for the folders of registries, and the file that says so.
     pub(super) fn config_path(&self) -> Option<(&Path, &str)> {
-        let mut said =
-            self.registries().filter_map(|(file, registry)| Some((file, registry.get("config_path")?.as_str()?)));
+        let mut said = self
+            .registries()
+            .filter_map(|(file, registry)| Some((file, registry.get("config_path")?.as_str()?)));
         said.rfind(|(_, path)| !path.is_empty())
     }
 
     /// Whether a file of containerd 2 says that there is no such place.
     pub(super) fn is_told_none(&self) -> bool {
-        let told = |file: &File| Some(file.registry()?.get("config_path")?.as_str()?.is_empty() && file.version() >= 3);
+        let told = |file: &File| {
+            Some(file.registry()?.get("config_path")?.as_str()?.is_empty() && file.version() >= 3)
+        };
         self.files.iter().any(|file| told(file) == Some(true))
     }
 
     /// The file that switches off what Kubernetes pulls images with.
     pub(super) fn switched_off(&self) -> Option<&Path> {
         let off = |file: &&File| {
-            let plugins = file.document.get("disabled_plugins").and_then(Item::as_array);
-            plugins.into_iter().flatten().any(|plugin| plugin.as_str().is_some_and(|plugin| PLUGINS.contains(&plugin)))
+            let plugins = file
+                .document
+                .get("disabled_plugins")
+                .and_then(Item::as_array);
+            plugins.into_iter().flatten().any(|plugin| {
+                plugin
+                    .as_str()
+                    .is_some_and(|plugin| PLUGINS.contains(&plugin))
+            })
         };
         self.files.iter().find(off).map(|file| file.path.as_path())
     }
@@ -92,7 +130,8 @@ impl Settings {
         for (file, registry) in self.registries() {
             let tables = |key: &str| registry.get(key).and_then(Item::as_table_like);
             let mirrors = tables("mirrors").is_some_and(|mirrors| !mirrors.is_empty());
-            let tls = tables("configs").is_some_and(|configs| configs.iter().any(|(_, it)| it.get("tls").is_some()));
+            let tls = tables("configs")
+                .is_some_and(|configs| configs.iter().any(|(_, it)| it.get("tls").is_some()));
             let there = match (mirrors, tls && config_path_to_be_set) {
                 (true, _) => "registry.mirrors",
                 (_, true) => "tls in registry.configs",
@@ -110,25 +149,53 @@ impl Settings {
     /// What the owner has to do for containerd to look into `folder` after its next start. `unwritten` is the file to begin
     /// where there is none.
     pub(super) fn change(&self, unwritten: &Path, folder: &str) -> Change {
-        let file = self.files.iter().rfind(|file| file.settings().is_some()).or(self.files.first());
+        let file = self
+            .files
+            .iter()
+            .rfind(|file| file.settings().is_some())
+            .or(self.files.first());
         let Some(file) = file.filter(|file| !file.text.trim().is_empty()) else {
-            let lines = format!("version = 2\n\n[plugins.\"{}\".registry]\nconfig_path = \"{folder}\"\n", PLUGINS[1]);
-            return Change { told: format!("write these lines into {}:\n{lines}", unwritten.display()), text: lines };
+            let lines = format!(
+                "version = 2\n\n[plugins.\"{}\".registry]\nconfig_path = \"{folder}\"\n",
+                PLUGINS[1]
+            );
+            return Change {
+                told: format!("write these lines into {}:\n{lines}", unwritten.display()),
+                text: lines,
+            };
         };
-        let changes = [file.other_value(folder), file.one_line_more(folder), Some(file.table_more(folder))];
+        let changes = [
+            file.other_value(folder),
+            file.one_line_more(folder),
+            Some(file.table_more(folder)),
+        ];
         let works = |change: &Change| {
             let after = Document::parse(change.text.clone()).ok();
-            let after = after.map(|document| File { document, text: String::new(), path: PathBuf::new() });
-            after.and_then(|file| Some(file.registry()?.get("config_path")?.as_str()? == folder)) == Some(true)
+            let after = after.map(|document| File {
+                document,
+                text: String::new(),
+                path: PathBuf::new(),
+            });
+            after.and_then(|file| Some(file.registry()?.get("config_path")?.as_str()? == folder))
+                == Some(true)
         };
-        changes.into_iter().flatten().find(works).unwrap_or_else(|| Change {
-            told: format!("set config_path = \"{folder}\" for registry of the CRI plugin in {}", file.path.display()),
-            text: file.text.clone(),
-        })
+        changes
+            .into_iter()
+            .flatten()
+            .find(works)
+            .unwrap_or_else(|| Change {
+                told: format!(
+                    "set config_path = \"{folder}\" for registry of the CRI plugin in {}",
+                    file.path.display()
+                ),
+                text: file.text.clone(),
+            })
     }
 
     fn registries(&self) -> impl DoubleEndedIterator<Item = (&Path, &dyn TableLike)> {
-        self.files.iter().filter_map(|file| Some((file.path.as_path(), file.registry()?)))
+        self.files
+            .iter()
+            .filter_map(|file| Some((file.path.as_path(), file.registry()?)))
     }
 }
 
@@ -142,7 +209,10 @@ pub(super) struct Change {
 
 impl File {
     fn version(&self) -> i64 {
-        self.document.get("version").and_then(Item::as_integer).unwrap_or(1)
+        self.document
+            .get("version")
+            .and_then(Item::as_integer)
+            .unwrap_or(1)
     }
 
     /// The plugin that has the registries' settings in a file of this version.
@@ -165,7 +235,12 @@ impl File {
 
     /// The line of a place in the text, from 1.
     fn line(&self, at: usize) -> usize {
-        self.text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1
+        self.text
+            .bytes()
+            .take(at)
+            .filter(|byte| *byte == b'\n')
+            .count()
+            + 1
     }
 
     /// Another value for the setting that is there.
@@ -173,14 +248,20 @@ impl File {
         let there = self.registry()?.get("config_path")?.span()?;
         let (line, mut text) = (self.line(there.start), self.text.clone());
         text.replace_range(there, &format!("\"{folder}\""));
-        let told = format!("write config_path = \"{folder}\" in line {line} of {}", self.path.display());
+        let told = format!(
+            "write config_path = \"{folder}\" in line {line} of {}",
+            self.path.display()
+        );
         Some(Change { told, text })
     }
 
     /// The setting below the head of its table.
     fn one_line_more(&self, folder: &str) -> Option<Change> {
         let (plugin, head) = (self.plugin(), self.settings()?.get("registry")?);
-        let head = head.as_table().filter(|table| !table.is_implicit())?.span()?;
+        let head = head
+            .as_table()
+            .filter(|table| !table.is_implicit())?
+            .span()?;
         let (line, setting) = (self.line(head.start), format!("config_path = \"{folder}\""));
         let mut lines: Vec<&str> = self.text.lines().collect();
         lines.insert(line, &setting);
@@ -188,14 +269,23 @@ impl File {
             "add the line {setting} below line {line} of {}, which is [plugins.\"{plugin}\".registry]",
             self.path.display()
         );
-        Some(Change { told, text: lines.join("\n") + "\n" })
+        Some(Change {
+            told,
+            text: lines.join("\n") + "\n",
+        })
     }
 
     /// The setting with a table of its own at the end.
     fn table_more(&self, folder: &str) -> Change {
         let plugin = self.plugin();
         let lines = format!("[plugins.\"{plugin}\".registry]\nconfig_path = \"{folder}\"\n");
-        let told = format!("add these lines at the end of {}:\n{lines}", self.path.display());
-        Change { told, text: format!("{}\n{lines}", self.text) }
+        let told = format!(
+            "add these lines at the end of {}:\n{lines}",
+            self.path.display()
+        );
+        Change {
+            told,
+            text: format!("{}\n{lines}", self.text),
+        }
     }
 }

@@ -28,20 +28,32 @@ type Version = (u32, u32, u32);
 /// Where it looks, and what its owner has to do first.
 pub(super) fn lookup(root: &Root) -> anyhow::Result<Lookup> {
     let (version, settings) = (version(root), Settings::read(root, &[CONFIG.into()])?);
-    let settings = if version.is_some_and(|version| version < MERGES) { settings.of_last_file() } else { settings };
+    let settings = if version.is_some_and(|version| version < MERGES) {
+        settings.of_last_file()
+    } else {
+        settings
+    };
     lookup_of(version, &settings)
 }
 
 fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lookup> {
     let taken_for_one = |paths: &str| {
-        let several = paths.contains(':') && version.is_none_or(|version| version >= TAKES_LIST_FOR_ONE);
+        let several =
+            paths.contains(':') && version.is_none_or(|version| version >= TAKES_LIST_FOR_ONE);
         several.then(|| PathBuf::from(paths))
     };
     if let Some((file, paths)) = settings.config_path() {
         let folders = folders(file, paths)?;
-        return Ok(Lookup { folders, taken_for_one: taken_for_one(paths), effect: None });
+        return Ok(Lookup {
+            folders,
+            taken_for_one: taken_for_one(paths),
+            effect: None,
+        });
     }
-    let mut lookup = Lookup { folders: folders(Path::new(CONFIG), UNASKED)?, ..Lookup::default() };
+    let mut lookup = Lookup {
+        folders: folders(Path::new(CONFIG), UNASKED)?,
+        ..Lookup::default()
+    };
     if let Some(file) = settings.switched_off() {
         lookup.effect = Some(format!(
             "{} switches off containerd's CRI plugin, so Kubernetes pulls nothing with it. nerdctl reads {FILE} at every pull, and so \
@@ -50,7 +62,11 @@ fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lo
         ));
         return Ok(lookup);
     }
-    let looks = if settings.is_told_none() { LOOKS_THOUGH_TOLD_NONE } else { LOOKS_UNASKED };
+    let looks = if settings.is_told_none() {
+        LOOKS_THOUGH_TOLD_NONE
+    } else {
+        LOOKS_UNASKED
+    };
     settings.allow_hosts(version.is_none_or(|version| version < looks))?;
     if version.is_none_or(|version| version >= looks) {
         lookup.taken_for_one = taken_for_one(UNASKED);
@@ -59,12 +75,18 @@ fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lo
         let (major, minor, _) = looks;
         let whose = match version {
             Some(_) => "containerd does not read these files yet".to_owned(),
-            None => format!("if containerd is older than version {major}.{minor}, it does not read these files yet"),
+            None => format!(
+                "if containerd is older than version {major}.{minor}, it does not read these files yet"
+            ),
         };
         let change = settings.change(Path::new(CONFIG), CERTS).told;
         lookup.effect = Some(format!(
             "{whose}. To have it read them, once: {change}{}systemctl restart containerd (containers go on running)",
-            if change.ends_with('\n') { "then " } else { ", then " }
+            if change.ends_with('\n') {
+                "then "
+            } else {
+                ", then "
+            }
         ));
     }
     Ok(lookup)
@@ -72,13 +94,19 @@ fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lo
 
 /// The version of this host's containerd; none if it cannot be had, or another host's files are worked on.
 fn version(root: &Root) -> Option<Version> {
-    let told = root.is_host().then(|| Command::new("containerd").arg("--version").output().ok())??;
+    let told = root
+        .is_host()
+        .then(|| Command::new("containerd").arg("--version").output().ok())??;
     parse_version(&String::from_utf8_lossy(&told.stdout))
 }
 
 /// `containerd PACKAGE VERSION REVISION`, the version with or without a v.
 fn parse_version(told: &str) -> Option<Version> {
-    let mut numbers = told.split_whitespace().nth(2)?.trim_start_matches('v').split(['.', '~', '-', '+']);
+    let mut numbers = told
+        .split_whitespace()
+        .nth(2)?
+        .trim_start_matches('v')
+        .split(['.', '~', '-', '+']);
     let mut number = || numbers.next()?.parse().ok();
     Some((number()?, number()?, number().unwrap_or(0)))
 }

@@ -20,12 +20,21 @@ pub(super) struct Rule<'a> {
 
 /// The rule that holds for a registry.
 pub(super) fn of<'a>(files: &'a [(PathBuf, DocumentMut)], registry: &'a str) -> Option<Rule<'a>> {
-    let entries = files.iter().flat_map(|(file, document)| tables(document, "registry").map(move |it| (file, it)));
+    let entries = files
+        .iter()
+        .flat_map(|(file, document)| tables(document, "registry").map(move |it| (file, it)));
     let fitting = entries.filter_map(|(file, entry)| {
         let prefix = name(entry)?;
         let rest = rest(&prefix, registry)?;
-        let location = text(entry, "location").map_or_else(|| registry.to_owned(), |location| location + rest);
-        Some(Rule { file, prefix, entry, registry, location })
+        let location =
+            text(entry, "location").map_or_else(|| registry.to_owned(), |location| location + rest);
+        Some(Rule {
+            file,
+            prefix,
+            entry,
+            registry,
+            location,
+        })
     });
     // Of two with the same prefix the later file's counts.
     fitting.max_by_key(|rule| rule.prefix.len())
@@ -33,7 +42,10 @@ pub(super) fn of<'a>(files: &'a [(PathBuf, DocumentMut)], registry: &'a str) -> 
 
 /// What of a registry's name is behind the prefix of an entry that fits it. As podman has it, a port may follow.
 fn rest<'a>(prefix: &str, registry: &'a str) -> Option<&'a str> {
-    let rest = match prefix.strip_prefix('*').filter(|below| below.starts_with('.')) {
+    let rest = match prefix
+        .strip_prefix('*')
+        .filter(|below| below.starts_with('.'))
+    {
         Some(below) => registry.split_once(below).map(|(_, rest)| rest),
         None => registry.strip_prefix(prefix),
     };
@@ -50,14 +62,21 @@ impl Rule<'_> {
     /// Why the registry is left out, and what its owner can do to have it pulled through the agent, which is `mirror` in these files;
     /// `around` is what else that needs.
     pub(super) fn told(&self, mirror: &str, around: &str) -> String {
-        let Self { prefix, entry, registry, location, .. } = self;
+        let Self {
+            prefix,
+            entry,
+            registry,
+            location,
+            ..
+        } = self;
         let file = self.file.display();
         if entry.get("blocked").and_then(Item::as_bool) == Some(true) {
             return format!(
                 "left out: {registry}. {file} blocks it (prefix = \"{prefix}\"), and an entry of its own would open it again"
             );
         }
-        let theirs = tables(entry, "mirror").map(|mirror| format!("\n[[registry.mirror]]\n{}", settings(mirror, &[])));
+        let theirs = tables(entry, "mirror")
+            .map(|mirror| format!("\n[[registry.mirror]]\n{}", settings(mirror, &[])));
         format!(
             "left out: {registry}. {file} has a rule for it (prefix = \"{prefix}\"), which an entry of its own would put out of force. To \
              have it pulled through the agent, add this there, which says the same with the agent in front, and run this again:\n\
@@ -71,8 +90,11 @@ impl Rule<'_> {
 /// The plain settings of a table, as lines.
 fn settings(table: &Table, without: &[&str]) -> String {
     let values = table.iter().filter(|(key, _)| !without.contains(key));
-    let values = values.filter_map(|(key, value)| Some((key, value.as_value()?.clone().decorated(" ", ""))));
-    values.map(|(key, value)| format!("{key} ={value}\n")).collect()
+    let values =
+        values.filter_map(|(key, value)| Some((key, value.as_value()?.clone().decorated(" ", ""))));
+    values
+        .map(|(key, value)| format!("{key} ={value}\n"))
+        .collect()
 }
 
 /// The name by which an entry is found.
@@ -82,10 +104,18 @@ pub(super) fn name(entry: &Table) -> Option<String> {
 
 /// A setting that is text; an empty one is none.
 pub(super) fn text(table: &Table, key: &str) -> Option<String> {
-    table.get(key)?.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
+    table
+        .get(key)?
+        .as_str()
+        .filter(|text| !text.is_empty())
+        .map(str::to_owned)
 }
 
 /// The tables of a list.
 pub(super) fn tables<'a>(table: &'a Table, key: &str) -> impl Iterator<Item = &'a Table> {
-    table.get(key).and_then(Item::as_array_of_tables).into_iter().flatten()
+    table
+        .get(key)
+        .and_then(Item::as_array_of_tables)
+        .into_iter()
+        .flatten()
 }

@@ -5,14 +5,27 @@ use super::*;
 #[test]
 fn containerd_asks_the_agent_and_then_the_registry() {
     let stage = Stage::new();
-    assert_eq!(stage.run(Runtime::Containerd, CONFIG, &[]).unwrap(), ["written"; 4]);
+    assert_eq!(
+        stage.run(Runtime::Containerd, CONFIG, &[]).unwrap(),
+        ["written"; 4]
+    );
     let expected = |server: &str| {
-        format!("server = \"{server}\"\n\n[host.\"http://127.0.0.1:65001\"]\ncapabilities = [\"pull\", \"resolve\"]\n")
+        format!(
+            "server = \"{server}\"\n\n[host.\"http://127.0.0.1:65001\"]\ncapabilities = [\"pull\", \"resolve\"]\n"
+        )
     };
     assert_eq!(stage.read(HOSTS), expected("https://registry.example.org"));
-    assert_eq!(stage.read("/etc/containerd/certs.d/10.77.0.1:5000/hosts.toml"), expected("http://10.77.0.1:5000"));
-    stage.run(Runtime::Containerd, CONFIG, &["index.docker.io"]).unwrap();
-    assert_eq!(stage.read("/etc/containerd/certs.d/docker.io/hosts.toml"), expected("https://registry-1.docker.io"));
+    assert_eq!(
+        stage.read("/etc/containerd/certs.d/10.77.0.1:5000/hosts.toml"),
+        expected("http://10.77.0.1:5000")
+    );
+    stage
+        .run(Runtime::Containerd, CONFIG, &["index.docker.io"])
+        .unwrap();
+    assert_eq!(
+        stage.read("/etc/containerd/certs.d/docker.io/hosts.toml"),
+        expected("https://registry-1.docker.io")
+    );
 }
 
 /// A containerd of another host may take a list of folders for one folder.
@@ -21,17 +34,29 @@ fn hosts_are_found_below_the_list_of_folders_as_well() {
     let (stage, registry) = (Stage::new(), &["registry.example.org"]);
     let one = "/etc/containerd/certs.d:/etc/docker/certs.d/registry.example.org";
     let before = stage.everything();
-    assert_eq!(stage.run(Runtime::Containerd, CONFIG, registry).unwrap(), ["written"; 2]);
+    assert_eq!(
+        stage.run(Runtime::Containerd, CONFIG, registry).unwrap(),
+        ["written"; 2]
+    );
     assert_eq!(stage.read(&format!("{one}/hosts.toml")), stage.read(HOSTS));
-    assert_eq!(stage.run(Runtime::Containerd, CONFIG, registry).unwrap(), ["unchanged"]);
+    assert_eq!(
+        stage.run(Runtime::Containerd, CONFIG, registry).unwrap(),
+        ["unchanged"]
+    );
     stage.undo(Runtime::Containerd).unwrap();
     assert_eq!(stage.everything(), before);
     // What somebody has put there himself counts, so the agent goes there too.
     let theirs = "server = \"https://registry.example.org\"\n# theirs\n";
     stage.write(&format!("{one}/hosts.toml"), theirs);
-    assert_eq!(stage.run(Runtime::Containerd, CONFIG, registry).unwrap(), ["written"; 2]);
+    assert_eq!(
+        stage.run(Runtime::Containerd, CONFIG, registry).unwrap(),
+        ["written"; 2]
+    );
     let text = stage.read(&format!("{one}/hosts.toml"));
-    assert!(text.contains("# theirs") && text.contains("127.0.0.1:65001"), "{text}");
+    assert!(
+        text.contains("# theirs") && text.contains("127.0.0.1:65001"),
+        "{text}"
+    );
     stage.undo(Runtime::Containerd).unwrap();
     assert_eq!(stage.read(&format!("{one}/hosts.toml")), theirs);
     // A link that leads elsewhere by now is somebody's.
@@ -48,8 +73,17 @@ fn the_folder_that_containerd_is_told_is_used() {
     let main = "/etc/containerd/config.toml";
     let images = "[plugins.'io.containerd.cri.v1.images'.registry]";
     for (text, imported, folder) in [
-        (format!("version = 3\n{images}\nconfig_path = '/opt/a:/opt/b'"), "", "/opt/a"),
-        ("version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/c'".to_owned(), "", "/c"),
+        (
+            format!("version = 3\n{images}\nconfig_path = '/opt/a:/opt/b'"),
+            "",
+            "/opt/a",
+        ),
+        (
+            "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry]\nconfig_path = '/c'"
+                .to_owned(),
+            "",
+            "/c",
+        ),
         (
             format!("version = 3\nimports = ['conf.d/*.toml']\n{images}\nconfig_path = '/c'"),
             "config_path = '/imported'",
@@ -63,9 +97,18 @@ fn the_folder_that_containerd_is_told_is_used() {
     ] {
         let stage = Stage::new();
         stage.write(main, &text);
-        stage.write("/etc/containerd/conf.d/a.toml", &format!("version = 3\n{images}\n{imported}"));
-        let plan = stage.plan(Runtime::Containerd, CONFIG, &["r.example"]).unwrap();
-        assert_eq!(plan.files[0].path, Path::new(folder).join("r.example/hosts.toml"), "{text}");
+        stage.write(
+            "/etc/containerd/conf.d/a.toml",
+            &format!("version = 3\n{images}\n{imported}"),
+        );
+        let plan = stage
+            .plan(Runtime::Containerd, CONFIG, &["r.example"])
+            .unwrap();
+        assert_eq!(
+            plan.files[0].path,
+            Path::new(folder).join("r.example/hosts.toml"),
+            "{text}"
+        );
         assert_eq!(plan.effect, None, "{text}");
     }
 }
@@ -74,13 +117,21 @@ fn the_folder_that_containerd_is_told_is_used() {
 fn somebody_s_hosts_stay_as_they_are_behind_the_agent() {
     let stage = Stage::new();
     stage.write(HOSTS, OTHERS);
-    stage.run(Runtime::Containerd, VIA, &["registry.example.org"]).unwrap();
+    stage
+        .run(Runtime::Containerd, VIA, &["registry.example.org"])
+        .unwrap();
     let text = stage.read(HOSTS);
     for line in OTHERS.lines() {
-        assert!(text.lines().any(|there| there == line), "{line:?} is missing in\n{text}");
+        assert!(
+            text.lines().any(|there| there == line),
+            "{line:?} is missing in\n{text}"
+        );
     }
     let at = |needle: &str| text.find(needle).unwrap();
-    assert!(at("[host.\"http://127.0.0.1:65001\"]") < at("[host.\"https://a.example\"]"), "{text}");
+    assert!(
+        at("[host.\"http://127.0.0.1:65001\"]") < at("[host.\"https://a.example\"]"),
+        "{text}"
+    );
     assert!(at("server =") < at("[host."), "{text}");
     // The agent takes the mirror's place, so it is trusted with no more, and gets what the mirror wants to see.
     let agent: toml_edit::DocumentMut = text.parse().unwrap();
@@ -89,7 +140,10 @@ fn somebody_s_hosts_stay_as_they_are_behind_the_agent() {
     assert_eq!(agent["header"]["x-token"].as_str(), Some("secret"));
     for broken in ["host = 1", "a = [", "[[host]]\nx = 1"] {
         stage.write(HOSTS, broken);
-        assert_refused(stage.run(Runtime::Containerd, CONFIG, &["registry.example.org"]), "left alone");
+        assert_refused(
+            stage.run(Runtime::Containerd, CONFIG, &["registry.example.org"]),
+            "left alone",
+        );
         assert_eq!(stage.read(HOSTS), broken);
     }
 }
@@ -100,18 +154,42 @@ fn a_mirror_is_never_gone_around() {
     let with = |host: &str| format!("server = \"https://registry-1.docker.io\"\n[host.\"{host}\n");
     let file = "/etc/containerd/certs.d/docker.io/hosts.toml";
     for (host, via) in [
-        ("https://harbor.example/v2/hub\"]\noverride_path = true", "https://harbor.example/v2/hub"),
-        ("https://harbor.example/hub\"]", "https://harbor.example/hub/v2"),
+        (
+            "https://harbor.example/v2/hub\"]\noverride_path = true",
+            "https://harbor.example/v2/hub",
+        ),
+        (
+            "https://harbor.example/hub\"]",
+            "https://harbor.example/hub/v2",
+        ),
         ("harbor.example:443\"]", "https://harbor.example:443/v2"),
-        ("http://10.77.0.9:5000\"]\ncapabilities = [\"pull\", \"resolve\", \"push\"]", "http://10.77.0.9:5000/v2"),
+        (
+            "http://10.77.0.9:5000\"]\ncapabilities = [\"pull\", \"resolve\", \"push\"]",
+            "http://10.77.0.9:5000/v2",
+        ),
     ] {
         stage.write(file, &with(host));
         let lines = format!("registries:\n  \"docker.io\": {{via: \"{via}\"}}");
-        assert_refused(stage.run(Runtime::Containerd, CONFIG, &["docker.io"]), &lines);
+        assert_refused(
+            stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+            &lines,
+        );
         assert_eq!(stage.read(file), with(host));
         // What is printed is what is needed.
-        assert_eq!(stage.run(Runtime::Containerd, &lines, &["docker.io"]).unwrap(), ["written"; 2], "{host}");
-        assert_eq!(stage.run(Runtime::Containerd, &lines, &["docker.io"]).unwrap(), ["unchanged"], "{host}");
+        assert_eq!(
+            stage
+                .run(Runtime::Containerd, &lines, &["docker.io"])
+                .unwrap(),
+            ["written"; 2],
+            "{host}"
+        );
+        assert_eq!(
+            stage
+                .run(Runtime::Containerd, &lines, &["docker.io"])
+                .unwrap(),
+            ["unchanged"],
+            "{host}"
+        );
         let other = "registries: {docker.io: {via: \"https://other.example\"}}";
         assert_refused(stage.run(Runtime::Containerd, other, &["docker.io"]), via);
         stage.undo(Runtime::Containerd).unwrap();
@@ -119,49 +197,117 @@ fn a_mirror_is_never_gone_around() {
     }
     let server = "server = \"https://harbor.example\"\n";
     stage.write(file, server);
-    assert_refused(stage.run(Runtime::Containerd, CONFIG, &["docker.io"]), "https://harbor.example asked");
+    assert_refused(
+        stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+        "https://harbor.example asked",
+    );
     // Not everything of a mirror's can come along.
-    stage.write(file, &with("https://h.example\"]\nca = \"h.crt\"\nclient = \"us.pem\"\nskip_verify = false"));
-    let refused = stage.run(Runtime::Containerd, CONFIG, &["docker.io"]).unwrap_err().to_string();
-    assert!(refused.contains("\n  \"h.example\": {ca_file: \"/etc/containerd/certs.d/docker.io/h.crt\"}"), "{refused}");
-    assert!(refused.contains("\nclient of https://h.example cannot come along"), "{refused}");
+    stage.write(
+        file,
+        &with("https://h.example\"]\nca = \"h.crt\"\nclient = \"us.pem\"\nskip_verify = false"),
+    );
+    let refused = stage
+        .run(Runtime::Containerd, CONFIG, &["docker.io"])
+        .unwrap_err()
+        .to_string();
+    assert!(
+        refused
+            .contains("\n  \"h.example\": {ca_file: \"/etc/containerd/certs.d/docker.io/h.crt\"}"),
+        "{refused}"
+    );
+    assert!(
+        refused.contains("\nclient of https://h.example cannot come along"),
+        "{refused}"
+    );
     assert!(!refused.contains("skip_verify"), "{refused}");
-    stage.write(file, &with("https://h.example/hub\"]\noverride_path = true"));
-    assert_refused(stage.run(Runtime::Containerd, CONFIG, &["docker.io"]), "Leave docker.io out");
-    stage.write(file, "server = \"https://docker.io\"\ncapabilities = [\"push\"]");
-    assert_refused(stage.run(Runtime::Containerd, CONFIG, &["docker.io"]), "lets nobody be asked");
+    stage.write(
+        file,
+        &with("https://h.example/hub\"]\noverride_path = true"),
+    );
+    assert_refused(
+        stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+        "Leave docker.io out",
+    );
+    stage.write(
+        file,
+        "server = \"https://docker.io\"\ncapabilities = [\"push\"]",
+    );
+    assert_refused(
+        stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+        "lets nobody be asked",
+    );
     // What is no mirror needs nothing.
-    stage.write(file, "server = \"https://docker.io\"\n[host.\"https://registry-1.docker.io\"]\n");
-    assert_eq!(stage.run(Runtime::Containerd, CONFIG, &["docker.io"]).unwrap(), ["written"; 2]);
+    stage.write(
+        file,
+        "server = \"https://docker.io\"\n[host.\"https://registry-1.docker.io\"]\n",
+    );
+    assert_eq!(
+        stage
+            .run(Runtime::Containerd, CONFIG, &["docker.io"])
+            .unwrap(),
+        ["written"; 2]
+    );
 }
 
 #[test]
 fn the_folder_that_counts_is_the_one_that_is_written_to() {
-    let (certs, agent) = ("/etc/containerd/certs.d", "[host.\"http://127.0.0.1:65001\"]");
+    let (certs, agent) = (
+        "/etc/containerd/certs.d",
+        "[host.\"http://127.0.0.1:65001\"]",
+    );
     let file = |folder: &str| format!("{certs}/{folder}/hosts.toml");
     // A port in underscores counts for more than one behind a colon.
     let stage = Stage::new();
     stage.write(&file("10.77.0.1_5000_"), "ca = \"own.crt\"\n");
     stage.write(&file("10.77.0.1:5000"), "# not read\n");
-    stage.run(Runtime::Containerd, CONFIG, &["10.77.0.1:5000"]).unwrap();
-    assert!(stage.read(&file("10.77.0.1_5000_")).starts_with(&format!("ca = \"own.crt\"\n\n{agent}")));
+    stage
+        .run(Runtime::Containerd, CONFIG, &["10.77.0.1:5000"])
+        .unwrap();
+    assert!(
+        stage
+            .read(&file("10.77.0.1_5000_"))
+            .starts_with(&format!("ca = \"own.crt\"\n\n{agent}"))
+    );
     assert_eq!(stage.read(&file("10.77.0.1:5000")), "# not read\n");
 
     // What a new file would hide it begins with, and it is no more open.
     let stage = Stage::new();
-    let default = "# all\nca = [\"a.crt\", \"/b.crt\"] # both\nclient = [[\"c.cert\", \"c.key\"]]\n";
+    let default =
+        "# all\nca = [\"a.crt\", \"/b.crt\"] # both\nclient = [[\"c.cert\", \"c.key\"]]\n";
     stage.write(&file("_default"), default);
-    fs::set_permissions(stage.root.at(Path::new(&file("_default"))), fs::Permissions::from_mode(0o600)).unwrap();
+    fs::set_permissions(
+        stage.root.at(Path::new(&file("_default"))),
+        fs::Permissions::from_mode(0o600),
+    )
+    .unwrap();
     let before = stage.everything();
-    let plan = stage.plan(Runtime::Containerd, CONFIG, &["registry.example.org"]).unwrap();
-    assert!(plan.notes.iter().any(|note| note.contains("begins as a copy of /etc/containerd/certs.d/_default")));
+    let plan = stage
+        .plan(Runtime::Containerd, CONFIG, &["registry.example.org"])
+        .unwrap();
+    assert!(
+        plan.notes
+            .iter()
+            .any(|note| note.contains("begins as a copy of /etc/containerd/certs.d/_default"))
+    );
     stage.apply(Runtime::Containerd, plan).unwrap();
     let text = stage.read(HOSTS);
     let copied = default.replace("\"a.crt", "\"/etc/containerd/certs.d/_default/a.crt");
     let copied = copied.replace("\"c.", "\"/etc/containerd/certs.d/_default/c.");
     assert!(text.starts_with(&format!("{copied}\n{agent}")), "{text}");
-    assert_eq!(fs::metadata(stage.root.at(Path::new(HOSTS))).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(stage.run(Runtime::Containerd, CONFIG, &["registry.example.org"]).unwrap(), ["unchanged"]);
+    assert_eq!(
+        fs::metadata(stage.root.at(Path::new(HOSTS)))
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o777,
+        0o600
+    );
+    assert_eq!(
+        stage
+            .run(Runtime::Containerd, CONFIG, &["registry.example.org"])
+            .unwrap(),
+        ["unchanged"]
+    );
     stage.undo(Runtime::Containerd).unwrap();
     assert_eq!(stage.everything(), before);
     stage.write(&file("_default"), "[host.\"https://harbor.example\"]");
@@ -173,12 +319,20 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
     // Certificates beside no hosts.toml count until there is one. That of the agent goes with docker's --undo.
     let stage = Stage::new();
     for name in ["ca.crt", "darter.crt", "us.cert", "us.key", "them.cert"] {
-        stage.write(&format!("/etc/docker/certs.d/registry.example.org/{name}"), "");
+        stage.write(
+            &format!("/etc/docker/certs.d/registry.example.org/{name}"),
+            "",
+        );
     }
-    stage.run(Runtime::Containerd, CONFIG, &["registry.example.org"]).unwrap();
+    stage
+        .run(Runtime::Containerd, CONFIG, &["registry.example.org"])
+        .unwrap();
     let folder = "/etc/docker/certs.d/registry.example.org";
     let said: toml_edit::DocumentMut = stage.read(HOSTS).parse().unwrap();
-    assert_eq!(said["ca"].to_string().trim(), format!("[\"{folder}/ca.crt\"]"));
+    assert_eq!(
+        said["ca"].to_string().trim(),
+        format!("[\"{folder}/ca.crt\"]")
+    );
     let client = format!("[\"{folder}/them.cert\", [\"{folder}/us.cert\", \"{folder}/us.key\"]]");
     assert_eq!(said["client"].to_string().trim(), client);
 }
@@ -187,40 +341,72 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
 fn the_containerd_that_a_host_has_is_found() {
     let registry = &["registry.example.org"];
     for (mark, file) in [
-        ("/etc/k0s/containerd.toml", "/etc/k0s/containerd.d/certs.d/registry.example.org/hosts.toml"),
+        (
+            "/etc/k0s/containerd.toml",
+            "/etc/k0s/containerd.d/certs.d/registry.example.org/hosts.toml",
+        ),
         (
             "/var/snap/microk8s/current/args/kubelet",
             "/var/snap/microk8s/current/args/certs.d/registry.example.org/hosts.toml",
         ),
-        ("/var/lib/rancher/k3s/agent/etc/crictl.yaml", "/etc/rancher/k3s/registries.yaml"),
-        ("/etc/rancher/rke2/config.yaml", "/etc/rancher/rke2/registries.yaml"),
+        (
+            "/var/lib/rancher/k3s/agent/etc/crictl.yaml",
+            "/etc/rancher/k3s/registries.yaml",
+        ),
+        (
+            "/etc/rancher/rke2/config.yaml",
+            "/etc/rancher/rke2/registries.yaml",
+        ),
     ] {
         let stage = Stage::new();
         stage.write(mark, "");
         let plan = stage.plan(Runtime::Containerd, CONFIG, registry).unwrap();
-        assert_eq!(plan.files.iter().map(|file| file.path.to_str().unwrap()).collect::<Vec<_>>(), [file]);
+        assert_eq!(
+            plan.files
+                .iter()
+                .map(|file| file.path.to_str().unwrap())
+                .collect::<Vec<_>>(),
+            [file]
+        );
         // Two are a choice that is not made for anybody.
         stage.write("/etc/containerd/config.toml", "version = 2\n");
-        assert_refused(stage.plan(Runtime::Containerd, CONFIG, registry), "--containerd system or --containerd ");
+        assert_refused(
+            stage.plan(Runtime::Containerd, CONFIG, registry),
+            "--containerd system or --containerd ",
+        );
         let args = NodeConfigureArgs {
             containerd: Some(Containerd::System),
             registries: super::hosts(registry),
             ..stage.args(Runtime::Containerd)
         };
-        assert_eq!(stage.plan_with(CONFIG, &args).unwrap().files[0].path, Path::new(HOSTS));
+        assert_eq!(
+            stage.plan_with(CONFIG, &args).unwrap().files[0].path,
+            Path::new(HOSTS)
+        );
     }
     let stage = Stage::new();
     stage.write("/etc/k0s/containerd.toml", "imports = []\n");
     let plan = stage.plan(Runtime::Containerd, CONFIG, registry).unwrap();
-    assert!(plan.effect.unwrap().contains("config_path = \"/etc/k0s/containerd.d/certs.d\""));
+    assert!(
+        plan.effect
+            .unwrap()
+            .contains("config_path = \"/etc/k0s/containerd.d/certs.d\"")
+    );
     stage.write(
         "/etc/k0s/containerd.d/r.toml",
         "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = '/c'",
     );
     let plan = stage.plan(Runtime::Containerd, CONFIG, registry).unwrap();
-    assert_eq!((plan.files[0].path.as_path(), plan.effect), (Path::new("/c/registry.example.org/hosts.toml"), None));
+    assert_eq!(
+        (plan.files[0].path.as_path(), plan.effect),
+        (Path::new("/c/registry.example.org/hosts.toml"), None)
+    );
     let stage = Stage::new();
-    let old = "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry.mirrors.x]\nendpoint = []";
+    let old =
+        "version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry.mirrors.x]\nendpoint = []";
     stage.write("/etc/containerd/config.toml", old);
-    assert_refused(stage.plan(Runtime::Containerd, CONFIG, registry), "registry.mirrors, beside which");
+    assert_refused(
+        stage.plan(Runtime::Containerd, CONFIG, registry),
+        "registry.mirrors, beside which",
+    );
 }

@@ -8,14 +8,28 @@ fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
     assert_eq!(stage.run(Runtime::Crio, CONFIG, &[]).unwrap(), ["written"]);
     let text = stage.read("/etc/containers/registries.conf.d/10-darter.conf");
     let parsed: toml_edit::DocumentMut = text.parse().unwrap();
-    let registry = parsed["registry"].as_array_of_tables().unwrap().get(0).unwrap();
+    let registry = parsed["registry"]
+        .as_array_of_tables()
+        .unwrap()
+        .get(0)
+        .unwrap();
     assert_eq!(registry["prefix"].as_str(), Some("registry.example.org"));
     assert_eq!(registry["location"].as_str(), Some("registry.example.org"));
-    let mirror = registry["mirror"].as_array_of_tables().unwrap().get(0).unwrap();
-    assert_eq!((mirror["location"].as_str(), mirror["insecure"].as_bool()), (Some("127.0.0.1:65001"), Some(true)));
+    let mirror = registry["mirror"]
+        .as_array_of_tables()
+        .unwrap()
+        .get(0)
+        .unwrap();
+    assert_eq!(
+        (mirror["location"].as_str(), mirror["insecure"].as_bool()),
+        (Some("127.0.0.1:65001"), Some(true))
+    );
     // What docker's mirror is unless told serves docker alone.
     for yaml in ["", "registry_mirror: {remote: null}"] {
-        assert_refused(stage.run(Runtime::Crio, yaml, &[]), "set registry_mirror.remote");
+        assert_refused(
+            stage.run(Runtime::Crio, yaml, &[]),
+            "set registry_mirror.remote",
+        );
         assert_refused(
             stage.run(Runtime::Crio, yaml, &["docker.io"]),
             "no port of the agent is the mirror of docker.io",
@@ -25,8 +39,14 @@ fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
         "/etc/containers/registries.conf",
         "[[registry]]\nlocation = \"registry.example.org\"\nblocked = true\n",
     );
-    assert_refused(stage.run(Runtime::Crio, CONFIG, &[]), "has settings of registry.example.org already");
-    stage.write("/etc/containers/registries.conf", "[registries.search]\nregistries = []\n");
+    assert_refused(
+        stage.run(Runtime::Crio, CONFIG, &[]),
+        "has settings of registry.example.org already",
+    );
+    stage.write(
+        "/etc/containers/registries.conf",
+        "[registries.search]\nregistries = []\n",
+    );
     assert_refused(stage.run(Runtime::Crio, CONFIG, &[]), "version 1");
 }
 
@@ -37,9 +57,19 @@ fn each_registry_has_a_port_of_its_own() {
     // What is printed is what is needed.
     assert_refused(stage.run(Runtime::Crio, CONFIG, &["quay.io"]), listener);
     let named = "registries: {quay.io: {}, \"10.77.0.1:5000\": {insecure_http: true}}";
-    let told = stage.run(Runtime::Crio, named, &[]).unwrap_err().to_string();
+    let told = stage
+        .run(Runtime::Crio, named, &[])
+        .unwrap_err()
+        .to_string();
     let (_, lines) = told.split_once("run this again\n").unwrap();
-    assert_eq!(stage.plan(Runtime::Crio, &format!("{named}\n{lines}"), &[]).unwrap().files.len(), 1);
+    assert_eq!(
+        stage
+            .plan(Runtime::Crio, &format!("{named}\n{lines}"), &[])
+            .unwrap()
+            .files
+            .len(),
+        1
+    );
     let both = format!("{listener}\n  remote: http://10.77.0.1:5000");
     assert_eq!(stage.run(Runtime::Crio, &both, &[]).unwrap(), ["written"]);
     let entry = |name: &str, plain: &str, port: u16| {
@@ -48,20 +78,35 @@ fn each_registry_has_a_port_of_its_own() {
              \"127.0.0.1:{port}\"\ninsecure = true\n"
         )
     };
-    let expected = [entry("10.77.0.1:5000", "insecure = true\n", 65001), entry("quay.io", "", 65002)].join("\n");
+    let expected = [
+        entry("10.77.0.1:5000", "insecure = true\n", 65001),
+        entry("quay.io", "", 65002),
+    ]
+    .join("\n");
     let text = stage.read("/etc/containers/registries.conf.d/10-darter.conf");
     assert_eq!(text.split_once('\n').unwrap().1, expected);
     stage.run(Runtime::Crio, &both, &["quay.io"]).unwrap();
-    assert!(!stage.read("/etc/containers/registries.conf.d/10-darter.conf").contains("10.77.0.1:5000"));
+    assert!(
+        !stage
+            .read("/etc/containers/registries.conf.d/10-darter.conf")
+            .contains("10.77.0.1:5000")
+    );
 }
 
 #[test]
 fn settings_of_others_are_added_to_by_hand() {
     let (stage, main) = (Stage::new(), "/etc/containers/registries.conf");
-    let theirs = "[[registry]]\nprefix = \"registry.example.org\"\nlocation = \"harbor.example/hub\"\n";
+    let theirs =
+        "[[registry]]\nprefix = \"registry.example.org\"\nlocation = \"harbor.example/hub\"\n";
     stage.write(main, theirs);
-    let refused = stage.run(Runtime::Crio, CONFIG, &[]).unwrap_err().to_string();
-    assert!(refused.contains("\"registry.example.org\": {via: \"https://harbor.example/v2/hub\"}"), "{refused}");
+    let refused = stage
+        .run(Runtime::Crio, CONFIG, &[])
+        .unwrap_err()
+        .to_string();
+    assert!(
+        refused.contains("\"registry.example.org\": {via: \"https://harbor.example/v2/hub\"}"),
+        "{refused}"
+    );
     let mirror = "[[registry.mirror]]\nlocation = \"127.0.0.1:65001\"\ninsecure = true\n";
     assert!(refused.contains(mirror), "{refused}");
     stage.write(main, &format!("{theirs}{mirror}"));
@@ -74,15 +119,27 @@ const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
 /// Of the entries that fit an image only the one with the longest prefix holds, and ours would be that.
 #[test]
 fn rules_for_many_registries_stay_in_force() {
-    let (stage, further) = (Stage::new(), "listeners: [{listen: \"127.0.0.1:65002\", remote: \"https://quay.io\"}]");
-    let both = CONFIG.replace("registry_mirror: {", &format!("registry_mirror: {{{further}, "));
+    let (stage, further) = (
+        Stage::new(),
+        "listeners: [{listen: \"127.0.0.1:65002\", remote: \"https://quay.io\"}]",
+    );
+    let both = CONFIG.replace(
+        "registry_mirror: {",
+        &format!("registry_mirror: {{{further}, "),
+    );
     for (rule, says) in [
-        ("prefix = \"*.example.org\"\nblocked = true", "blocks it (prefix = \"*.example.org\")"),
+        (
+            "prefix = \"*.example.org\"\nblocked = true",
+            "blocks it (prefix = \"*.example.org\")",
+        ),
         (
             "prefix = \"*.org\"\nlocation = \"proxy.example/hub\"\ninsecure = true # inside",
             "location = \"proxy.example/hub\"\ninsecure = true\n",
         ),
-        ("prefix = \"*.org\"\nlocation = \"proxy.example/hub\"", "{via: \"https://proxy.example/v2/hub\"}"),
+        (
+            "prefix = \"*.org\"\nlocation = \"proxy.example/hub\"",
+            "{via: \"https://proxy.example/v2/hub\"}",
+        ),
         (
             "prefix = \"*.org\"\n[[registry.mirror]]\nlocation = \"m.example\"",
             "insecure = true\n\n[[registry.mirror]]\nlocation = \"m.example\"\n",
@@ -94,14 +151,23 @@ fn rules_for_many_registries_stay_in_force() {
         let plan = stage.plan(Runtime::Crio, &both, &[]).unwrap();
         assert_eq!(plan.left_out, hosts(&["registry.example.org"]));
         assert!(
-            plan.notes[0].starts_with("left out: registry.example.org. ") && plan.notes[0].contains(says),
+            plan.notes[0].starts_with("left out: registry.example.org. ")
+                && plan.notes[0].contains(says),
             "{:?}",
             plan.notes
         );
         stage.apply(Runtime::Crio, plan).unwrap();
         let written = stage.read(DROP_IN);
-        assert!(written.contains("quay.io") && !written.contains("example.org"), "{written}");
-        stage.apply(Runtime::Crio, stage.plan(Runtime::Crio, CONFIG, &[]).unwrap()).unwrap();
+        assert!(
+            written.contains("quay.io") && !written.contains("example.org"),
+            "{written}"
+        );
+        stage
+            .apply(
+                Runtime::Crio,
+                stage.plan(Runtime::Crio, CONFIG, &[]).unwrap(),
+            )
+            .unwrap();
         assert!(!stage.read(DROP_IN).contains("[[registry]]"));
         stage.undo(Runtime::Crio).unwrap();
     }
@@ -112,7 +178,10 @@ fn what_is_printed_for_a_rule_is_all_that_it_takes() {
     let stage = Stage::new();
     let rule = "[[registry]]\nprefix = \"*.org\"\ninsecure = true\n";
     stage.write(MAIN, rule);
-    let told = stage.plan(Runtime::Crio, CONFIG, &[]).unwrap_err().to_string();
+    let told = stage
+        .plan(Runtime::Crio, CONFIG, &[])
+        .unwrap_err()
+        .to_string();
     let (_, own) = told.split_once("run this again:\n").unwrap();
     stage.write(MAIN, &format!("{rule}{own}"));
     assert!(stage.run(Runtime::Crio, CONFIG, &[]).unwrap().is_empty());
@@ -130,13 +199,26 @@ fn rules_fit_as_podman_has_it() {
         ("registry.example.org/team", false),
         ("registry.example.or", false),
     ] {
-        stage.write(MAIN, &format!("[[registry]]\nprefix = \"{prefix}\"\nlocation = \"l.example\"\n"));
-        assert_eq!(stage.plan(Runtime::Crio, CONFIG, &[]).is_err(), fits, "{prefix}");
+        stage.write(
+            MAIN,
+            &format!("[[registry]]\nprefix = \"{prefix}\"\nlocation = \"l.example\"\n"),
+        );
+        assert_eq!(
+            stage.plan(Runtime::Crio, CONFIG, &[]).is_err(),
+            fits,
+            "{prefix}"
+        );
     }
     // A port may follow.
-    stage.write(MAIN, "[[registry]]\nlocation = \"10.77.0.1\"\nblocked = true\n");
+    stage.write(
+        MAIN,
+        "[[registry]]\nlocation = \"10.77.0.1\"\nblocked = true\n",
+    );
     let yaml = "registry_mirror: {remote: http://10.77.0.1:5000}";
-    assert_refused(stage.plan(Runtime::Crio, yaml, &[]), "blocks it (prefix = \"10.77.0.1\")");
+    assert_refused(
+        stage.plan(Runtime::Crio, yaml, &[]),
+        "blocks it (prefix = \"10.77.0.1\")",
+    );
 }
 
 /// What podman reads from version 6 on.
@@ -146,11 +228,20 @@ fn settings_of_a_distribution_count_until_the_operator_s_take_their_place() {
     let blocked = "[[registry]]\nprefix = \"*.example.org\"\nblocked = true\n";
     for (theirs, ours) in [
         ("/usr/share/containers/registries.conf", MAIN),
-        ("/usr/share/containers/registries.conf.d/50-all.conf", "/etc/containers/registries.conf.d/50-all.conf"),
-        ("/etc/containers/registries.conf.d/60-all.conf", "/etc/containers/registries.rootful.conf.d/60-all.conf"),
+        (
+            "/usr/share/containers/registries.conf.d/50-all.conf",
+            "/etc/containers/registries.conf.d/50-all.conf",
+        ),
+        (
+            "/etc/containers/registries.conf.d/60-all.conf",
+            "/etc/containers/registries.rootful.conf.d/60-all.conf",
+        ),
     ] {
         stage.write(theirs, blocked);
-        assert_refused(stage.plan(Runtime::Crio, CONFIG, &[]), &format!("{theirs} blocks it"));
+        assert_refused(
+            stage.plan(Runtime::Crio, CONFIG, &[]),
+            &format!("{theirs} blocks it"),
+        );
         stage.write(ours, "");
         stage.plan(Runtime::Crio, CONFIG, &[]).unwrap();
     }

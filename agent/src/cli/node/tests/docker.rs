@@ -8,31 +8,76 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
     let other = "/etc/systemd/system/docker.service.d/http-proxy.conf";
     let stage = Stage::new();
     let yaml = stage.hijack("registry.example.org");
-    assert_eq!(stage.run(Runtime::Docker, &yaml, &[]).unwrap(), ["written", "written"]);
+    assert_eq!(
+        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        ["written", "written"]
+    );
     let text = stage.read(drop_in);
-    assert!(text.contains("\nEnvironment=\"HTTPS_PROXY=http://127.0.0.1:65001\"\n"), "{text}");
-    assert!(text.contains("\nEnvironment=\"NO_PROXY=localhost,127.0.0.0/8,::1\"\n"), "{text}");
+    assert!(
+        text.contains("\nEnvironment=\"HTTPS_PROXY=http://127.0.0.1:65001\"\n"),
+        "{text}"
+    );
+    assert!(
+        text.contains("\nEnvironment=\"NO_PROXY=localhost,127.0.0.0/8,::1\"\n"),
+        "{text}"
+    );
     let ca = fs::read_to_string(stage.folder.path().join("ca/ca.crt")).unwrap();
-    assert_eq!(stage.read("/etc/docker/certs.d/registry.example.org/darter.crt"), ca);
-    assert_eq!(stage.run(Runtime::Docker, &yaml, &[]).unwrap(), ["unchanged", "unchanged"]);
+    assert_eq!(
+        stage.read("/etc/docker/certs.d/registry.example.org/darter.crt"),
+        ca
+    );
+    assert_eq!(
+        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        ["unchanged", "unchanged"]
+    );
 
     // A NO_PROXY that is there holds on.
-    stage.write(other, "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\"\n");
-    assert_eq!(stage.run(Runtime::Docker, &yaml, &[]).unwrap(), ["written", "unchanged"]);
+    stage.write(
+        other,
+        "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\"\n",
+    );
+    assert_eq!(
+        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        ["written", "unchanged"]
+    );
     assert!(!stage.read(drop_in).contains("NO_PROXY"));
     // Another proxy is not pushed aside, wherever it is set.
-    stage.write(other, "[Service]\nEnvironment=\"HTTPS_PROXY=http://proxy.corp:3128\"\n");
-    assert_refused(stage.run(Runtime::Docker, &yaml, &[]), "http-proxy.conf sets HTTPS_PROXY=http://proxy.corp:3128");
+    stage.write(
+        other,
+        "[Service]\nEnvironment=\"HTTPS_PROXY=http://proxy.corp:3128\"\n",
+    );
+    assert_refused(
+        stage.run(Runtime::Docker, &yaml, &[]),
+        "http-proxy.conf sets HTTPS_PROXY=http://proxy.corp:3128",
+    );
     let agents = "put it into the agent's environment (systemctl edit darter.service";
     assert_refused(stage.run(Runtime::Docker, &yaml, &[]), agents);
     stage.write(other, "[Service]\nEnvironmentFile=-/etc/default/docker\n");
-    stage.write("/etc/default/docker", "https_proxy='http://proxy.corp:3128'\n");
-    assert_refused(stage.run(Runtime::Docker, &yaml, &[]), "/etc/default/docker sets");
+    stage.write(
+        "/etc/default/docker",
+        "https_proxy='http://proxy.corp:3128'\n",
+    );
+    assert_refused(
+        stage.run(Runtime::Docker, &yaml, &[]),
+        "/etc/default/docker sets",
+    );
     stage.write(other, "");
-    stage.write("/etc/docker/daemon.json", r#"{"proxies": {"https-proxy": "http://proxy.corp:3128"}}"#);
-    assert_refused(stage.run(Runtime::Docker, &yaml, &[]), "proxies.https-proxy");
-    assert_refused(stage.run(Runtime::Docker, CONFIG, &["registry.example.org"]), "set hijack");
-    assert_refused(stage.run(Runtime::Docker, &yaml, &["other.example.org"]), "is not in hijack.hosts");
+    stage.write(
+        "/etc/docker/daemon.json",
+        r#"{"proxies": {"https-proxy": "http://proxy.corp:3128"}}"#,
+    );
+    assert_refused(
+        stage.run(Runtime::Docker, &yaml, &[]),
+        "proxies.https-proxy",
+    );
+    assert_refused(
+        stage.run(Runtime::Docker, CONFIG, &["registry.example.org"]),
+        "set hijack",
+    );
+    assert_refused(
+        stage.run(Runtime::Docker, &yaml, &["other.example.org"]),
+        "is not in hijack.hosts",
+    );
 }
 
 #[test]
@@ -40,12 +85,24 @@ fn docker_s_hub_takes_containerd_s_image_store() {
     let stage = Stage::new();
     let hub = stage.hijack("registry-1.docker.io");
     let certificate = "/etc/docker/certs.d/docker.io/darter.crt";
-    assert_refused(stage.run(Runtime::Docker, &hub, &[]), "\"features\": {\"containerd-snapshotter\": true}");
-    stage.write("/etc/docker/daemon.json", r#"{"features": {"containerd-snapshotter": true}}"#);
-    assert_eq!(stage.run(Runtime::Docker, &hub, &[]).unwrap(), ["written", "written"]);
+    assert_refused(
+        stage.run(Runtime::Docker, &hub, &[]),
+        "\"features\": {\"containerd-snapshotter\": true}",
+    );
+    stage.write(
+        "/etc/docker/daemon.json",
+        r#"{"features": {"containerd-snapshotter": true}}"#,
+    );
+    assert_eq!(
+        stage.run(Runtime::Docker, &hub, &[]).unwrap(),
+        ["written", "written"]
+    );
     assert!(stage.read(certificate).contains("BEGIN CERTIFICATE"));
     let wrong = stage.hijack("docker.io");
-    assert_refused(stage.run(Runtime::Docker, &wrong, &[]), "docker asks registry-1.docker.io");
+    assert_refused(
+        stage.run(Runtime::Docker, &wrong, &[]),
+        "docker asks registry-1.docker.io",
+    );
 }
 
 #[test]
@@ -54,34 +111,70 @@ fn the_ca_is_named_where_certificates_beside_it_are_not_read() {
     let stage = Stage::new();
     let yaml = stage.hijack("registry.example.org");
     for (there, expected) in [
-        ("# ours\nserver = 'https://registry.example.org'\n", format!("\nca = [\"{folder}/{cert}\"]\n")),
-        ("ca = 'own.crt' # one\n", format!("ca = [\"own.crt\", \"{folder}/{cert}\"] # one\n")),
-        ("ca = ['a', 'b']\n", format!("ca = ['a', 'b', \"{folder}/{cert}\"]\n")),
+        (
+            "# ours\nserver = 'https://registry.example.org'\n",
+            format!("\nca = [\"{folder}/{cert}\"]\n"),
+        ),
+        (
+            "ca = 'own.crt' # one\n",
+            format!("ca = [\"own.crt\", \"{folder}/{cert}\"] # one\n"),
+        ),
+        (
+            "ca = ['a', 'b']\n",
+            format!("ca = ['a', 'b', \"{folder}/{cert}\"]\n"),
+        ),
         (
             "server = 'https://other.example'\n[host.'https://registry.example.org:443']\n",
             format!("[host.'https://registry.example.org:443']\nca = [\"{folder}/{cert}\"]\n"),
         ),
     ] {
         stage.write(&format!("{folder}/hosts.toml"), there);
-        assert_eq!(stage.run(Runtime::Docker, &yaml, &[]).unwrap(), ["written"; 3], "{there}");
+        assert_eq!(
+            stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+            ["written"; 3],
+            "{there}"
+        );
         let text = stage.read(&format!("{folder}/hosts.toml"));
-        assert!(text.contains(&expected) && text.matches(cert).count() == 1, "{text}");
-        assert_eq!(stage.run(Runtime::Docker, &yaml, &[]).unwrap(), ["unchanged"; 3], "{there}");
+        assert!(
+            text.contains(&expected) && text.matches(cert).count() == 1,
+            "{text}"
+        );
+        assert_eq!(
+            stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+            ["unchanged"; 3],
+            "{there}"
+        );
         stage.undo(Runtime::Docker).unwrap();
         assert_eq!(stage.read(&format!("{folder}/hosts.toml")), there);
     }
-    stage.write(&format!("{folder}/hosts.toml"), "[host.'https://harbor.example']\n");
+    stage.write(
+        &format!("{folder}/hosts.toml"),
+        "[host.'https://harbor.example']\n",
+    );
     let plan = stage.plan(Runtime::Docker, &yaml, &[]).unwrap();
-    assert!(plan.notes.iter().any(|note| note.contains("ask https://harbor.example first")), "{:?}", plan.notes);
+    assert!(
+        plan.notes
+            .iter()
+            .any(|note| note.contains("ask https://harbor.example first")),
+        "{:?}",
+        plan.notes
+    );
 
     // The registry's own folder would hide the one for all.
     let stage = Stage::new();
     let yaml = stage.hijack("registry.example.org");
     stage.write("/etc/docker/certs.d/_default/corp.crt", "");
-    assert_eq!(stage.run(Runtime::Docker, &yaml, &[]).unwrap(), ["written"; 3]);
-    let trusted = format!("ca = [\"/etc/docker/certs.d/_default/corp.crt\", \"{folder}/{cert}\"]\n");
+    assert_eq!(
+        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        ["written"; 3]
+    );
+    let trusted =
+        format!("ca = [\"/etc/docker/certs.d/_default/corp.crt\", \"{folder}/{cert}\"]\n");
     assert_eq!(stage.read(&format!("{folder}/hosts.toml")), trusted);
-    assert_eq!(stage.run(Runtime::Docker, &yaml, &[]).unwrap(), ["unchanged"; 3]);
+    assert_eq!(
+        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        ["unchanged"; 3]
+    );
 }
 
 #[test]
@@ -90,20 +183,34 @@ fn what_is_asked_past_the_agent_stays_so() {
     let stage = Stage::new();
     let yaml = stage.hijack("registry.example.org");
     let run = |past: &[&str]| {
-        let args = NodeConfigureArgs { no_proxy: hosts(past), ..stage.args(Runtime::Docker) };
+        let args = NodeConfigureArgs {
+            no_proxy: hosts(past),
+            ..stage.args(Runtime::Docker)
+        };
         stage.apply(Runtime::Docker, stage.plan_with(&yaml, &args)?)
     };
     run(&["images.example.org", "10.77.0.1:5000"]).unwrap();
-    let line = "Environment=\"NO_PROXY=localhost,127.0.0.0/8,::1,images.example.org,10.77.0.1:5000\"\n";
-    assert!(stage.read(drop_in).contains(line), "{}", stage.read(drop_in));
+    let line =
+        "Environment=\"NO_PROXY=localhost,127.0.0.0/8,::1,images.example.org,10.77.0.1:5000\"\n";
+    assert!(
+        stage.read(drop_in).contains(line),
+        "{}",
+        stage.read(drop_in)
+    );
     assert_eq!(run(&[]).unwrap(), ["unchanged"; 2]);
     assert_eq!(run(&["images.example.org"]).unwrap(), ["unchanged"; 2]);
-    assert_refused(run(&["registry.example.org:443"]), "none of its images would come from the swarm");
+    assert_refused(
+        run(&["registry.example.org:443"]),
+        "none of its images would come from the swarm",
+    );
     stage.write(
         "/etc/systemd/system/docker.service.d/ours.conf",
         "[Service]\nEnvironment=NO_PROXY=localhost,a.example\n",
     );
-    assert_refused(run(&["a.example", "b.example"]), "ours.conf sets NO_PROXY already: add b.example there");
+    assert_refused(
+        run(&["a.example", "b.example"]),
+        "ours.conf sets NO_PROXY already: add b.example there",
+    );
     run(&["a.example"]).unwrap();
 }
 
@@ -129,23 +236,44 @@ fn registries_without_tls_go_through_the_agent_as_well() {
     let plain = "\nEnvironment=\"HTTP_PROXY=http://127.0.0.1:65001\"\n";
     let stage = Stage::new();
     let yaml = stage.hijack("registry.example.org");
-    let none = r#"{"insecure-registries": ["127.0.0.0/8", "localhost:5000", "registry.example.org"]}"#;
+    let none =
+        r#"{"insecure-registries": ["127.0.0.0/8", "localhost:5000", "registry.example.org"]}"#;
     stage.write("/etc/docker/daemon.json", none);
     stage.run(Runtime::Docker, &yaml, &[]).unwrap();
     assert!(!stage.read(drop_in).contains("HTTP_PROXY="));
-    stage.write("/etc/docker/daemon.json", r#"{"insecure-registries": ["10.77.0.1:5000", "10.0.0.0/8"]}"#);
-    assert_eq!(stage.run(Runtime::Docker, &yaml, &[]).unwrap(), ["written", "unchanged"]);
+    stage.write(
+        "/etc/docker/daemon.json",
+        r#"{"insecure-registries": ["10.77.0.1:5000", "10.0.0.0/8"]}"#,
+    );
+    assert_eq!(
+        stage.run(Runtime::Docker, &yaml, &[]).unwrap(),
+        ["written", "unchanged"]
+    );
     assert!(stage.read(drop_in).contains(plain));
-    assert!(!stage.root.at(Path::new("/etc/docker/certs.d/10.77.0.1:5000")).exists());
+    assert!(
+        !stage
+            .root
+            .at(Path::new("/etc/docker/certs.d/10.77.0.1:5000"))
+            .exists()
+    );
     // They need no CA.
     let stage = Stage::new();
     let start = "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// \\\n  --insecure-registry 10.77.0.1:5000\n";
     stage.write("/lib/systemd/system/docker.service", start);
-    assert_eq!(stage.run(Runtime::Docker, CONFIG, &[]).unwrap(), ["written"]);
+    assert_eq!(
+        stage.run(Runtime::Docker, CONFIG, &[]).unwrap(),
+        ["written"]
+    );
     assert!(stage.read(drop_in).contains(plain));
-    assert_refused(stage.run(Runtime::Docker, CONFIG, &["registry.example.org"]), "set hijack");
+    assert_refused(
+        stage.run(Runtime::Docker, CONFIG, &["registry.example.org"]),
+        "set hijack",
+    );
     // Another proxy stays.
-    stage.write("/etc/docker/daemon.json", r#"{"proxies": {"http-proxy": "http://proxy.corp:3128"}}"#);
+    stage.write(
+        "/etc/docker/daemon.json",
+        r#"{"proxies": {"http-proxy": "http://proxy.corp:3128"}}"#,
+    );
     let plan = stage.plan(Runtime::Docker, CONFIG, &[]).unwrap();
     assert!(
         plan.notes[0].contains("through http://proxy.corp:3128, since /etc/docker/daemon.json"),

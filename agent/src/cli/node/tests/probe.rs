@@ -15,7 +15,11 @@ async fn agent() -> (SocketAddr, AbortOnDropHandle<()>) {
             let mut client = BufReader::new(listener.accept().await.unwrap().0);
             let mut head = String::new();
             while !head.ends_with("\r\n\r\n") {
-                assert_ne!(client.read_line(&mut head).await.unwrap(), 0, "the client left: {head}");
+                assert_ne!(
+                    client.read_line(&mut head).await.unwrap(),
+                    0,
+                    "the client left: {head}"
+                );
             }
             let found = !head.contains("ns=files.example") && !head.contains("/manifests/gone");
             let status = if found { "200 OK" } else { "404 Not Found" };
@@ -32,20 +36,48 @@ async fn web_servers_with_files_are_left_out() {
     let stage = Stage::new();
     let config = |registries: &str| {
         let listen = format!("proxy: {{listen: '{proxy}'}}\nadmin: {{listen: '{admin}'}}\n");
-        stage.write("/config.yaml", &format!("{listen}registries: {{{registries}}}\n"));
+        stage.write(
+            "/config.yaml",
+            &format!("{listen}registries: {{{registries}}}\n"),
+        );
     };
-    let args = NodeConfigureArgs { force: false, ..stage.args(Runtime::Containerd) };
+    let args = NodeConfigureArgs {
+        force: false,
+        ..stage.args(Runtime::Containerd)
+    };
     config("files.example: {}");
-    assert_refused(configure(&args).await, "left out: files.example answers /v2/ with 404 Not Found");
+    assert_refused(
+        configure(&args).await,
+        "left out: files.example answers /v2/ with 404 Not Found",
+    );
     config("files.example: {}, registry.example.org: {}");
     configure(&args).await.unwrap();
     assert!(stage.read(HOSTS).contains(&proxy.to_string()));
-    assert!(!stage.root.at(Path::new("/etc/containerd/certs.d/files.example")).exists());
+    assert!(
+        !stage
+            .root
+            .at(Path::new("/etc/containerd/certs.d/files.example"))
+            .exists()
+    );
     // One that is asked for by name has to be a registry.
-    let named = NodeConfigureArgs { registries: hosts(&["files.example"]), ..args.clone() };
-    assert_refused(configure(&named).await, "files.example: /v2/ was answered 404 Not Found");
+    let named = NodeConfigureArgs {
+        registries: hosts(&["files.example"]),
+        ..args.clone()
+    };
+    assert_refused(
+        configure(&named).await,
+        "files.example: /v2/ was answered 404 Not Found",
+    );
     // An image is asked for although there is nothing to write.
-    let probe = |image: &str| NodeConfigureArgs { probe: Some(image.to_owned()), ..args.clone() };
-    configure(&probe("registry.example.org/app:1")).await.unwrap();
-    assert_refused(configure(&probe("registry.example.org/app:gone")).await, "the manifest was answered 404");
+    let probe = |image: &str| NodeConfigureArgs {
+        probe: Some(image.to_owned()),
+        ..args.clone()
+    };
+    configure(&probe("registry.example.org/app:1"))
+        .await
+        .unwrap();
+    assert_refused(
+        configure(&probe("registry.example.org/app:gone")).await,
+        "the manifest was answered 404",
+    );
 }

@@ -17,10 +17,15 @@ fn stage(text: Option<&str>) -> Stage {
 fn lines_are_added_to_what_k3s_is_told() {
     let agent = "\"http://127.0.0.1:65001\"";
     for (there, expected) in [
-        (None, format!("mirrors:\n  \"docker.io\":\n    endpoint:\n      - {agent}\n")),
+        (
+            None,
+            format!("mirrors:\n  \"docker.io\":\n    endpoint:\n      - {agent}\n"),
+        ),
         (
             Some("# ours\nconfigs: {}"),
-            format!("# ours\nconfigs: {{}}\nmirrors:\n  \"docker.io\":\n    endpoint:\n      - {agent}\n"),
+            format!(
+                "# ours\nconfigs: {{}}\nmirrors:\n  \"docker.io\":\n    endpoint:\n      - {agent}\n"
+            ),
         ),
         (
             Some("mirrors:\n    # theirs\n    quay.io:\n        endpoint: [https://quay.io]\n"),
@@ -31,14 +36,27 @@ fn lines_are_added_to_what_k3s_is_told() {
         ),
         (
             Some("mirrors:\n  'docker.io':\n    endpoint:\n    # itself\n    - docker.io # last\n"),
-            format!("mirrors:\n  'docker.io':\n    endpoint:\n    # itself\n    - {agent}\n    - docker.io # last\n"),
+            format!(
+                "mirrors:\n  'docker.io':\n    endpoint:\n    # itself\n    - {agent}\n    - docker.io # last\n"
+            ),
         ),
     ] {
         let stage = stage(there);
         let before = stage.everything();
-        assert_eq!(stage.run(Runtime::Containerd, CONFIG, &["docker.io"]).unwrap(), ["written"], "{there:?}");
+        assert_eq!(
+            stage
+                .run(Runtime::Containerd, CONFIG, &["docker.io"])
+                .unwrap(),
+            ["written"],
+            "{there:?}"
+        );
         assert_eq!(stage.read(FILE), expected);
-        assert_eq!(stage.run(Runtime::Containerd, CONFIG, &["docker.io"]).unwrap(), ["unchanged"]);
+        assert_eq!(
+            stage
+                .run(Runtime::Containerd, CONFIG, &["docker.io"])
+                .unwrap(),
+            ["unchanged"]
+        );
         stage.undo(Runtime::Containerd).unwrap();
         assert_eq!(stage.everything(), before);
     }
@@ -47,10 +65,16 @@ fn lines_are_added_to_what_k3s_is_told() {
 #[test]
 fn a_registry_that_k3s_is_told_nothing_of_needs_no_restart() {
     let stage = stage(Some("configs: {harbor.example: {auth: {username: a}}}\n"));
-    stage.write("/var/lib/rancher/k3s/agent/etc/containerd/config.toml", "config_path = \"/var/lib/rancher/k3s\"\n");
+    stage.write(
+        "/var/lib/rancher/k3s/agent/etc/containerd/config.toml",
+        "config_path = \"/var/lib/rancher/k3s\"\n",
+    );
     let before = stage.everything();
     let registries = ["docker.io", "harbor.example"];
-    assert_eq!(stage.run(Runtime::Containerd, CONFIG, &registries).unwrap(), ["written"; 2]);
+    assert_eq!(
+        stage.run(Runtime::Containerd, CONFIG, &registries).unwrap(),
+        ["written"; 2]
+    );
     let own = stage.read("/var/lib/rancher/k3s/agent/etc/containerd/certs.d/docker.io/hosts.toml");
     assert_eq!(
         own,
@@ -58,7 +82,10 @@ fn a_registry_that_k3s_is_told_nothing_of_needs_no_restart() {
     );
     // k3s writes the file of this one itself, with what it is told of it.
     assert!(stage.read(FILE).contains("harbor.example") && !stage.read(FILE).contains("docker.io"));
-    assert_eq!(stage.run(Runtime::Containerd, CONFIG, &registries).unwrap(), ["unchanged"; 2]);
+    assert_eq!(
+        stage.run(Runtime::Containerd, CONFIG, &registries).unwrap(),
+        ["unchanged"; 2]
+    );
     stage.undo(Runtime::Containerd).unwrap();
     assert_eq!(stage.everything(), before);
 }
@@ -70,7 +97,10 @@ fn what_k3s_asks_instead_of_a_registry_is_kept() {
     let stage = stage(Some(all));
     let via = "registries:\n  \"docker.io\": {via: \"https://harbor.example/v2\"}";
     let lines = format!("{via}\n  \"harbor.example\": {{ca_file: \"/h.crt\"}}");
-    assert_refused(stage.run(Runtime::Containerd, CONFIG, &["docker.io"]), &lines);
+    assert_refused(
+        stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+        &lines,
+    );
     stage.run(Runtime::Containerd, via, &["docker.io"]).unwrap();
     let own = "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"http://127.0.0.1:65001\"\n      - \"https://harbor.example\"\n    \
                rewrite: {\"^(.*)$\":\"hub/$1\"}\n";
@@ -81,12 +111,21 @@ fn what_k3s_asks_instead_of_a_registry_is_kept() {
             "mirrors: {docker.io: {endpoint: [docker.io]}}\n",
             "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"http://127",
         ),
-        ("mirrors:\n  docker.io:\n    rewrite: {a: b}\n", "has rewrite for docker.io"),
-        ("mirrors:\n  docker.io: harbor\n", "where a mapping is wanted"),
+        (
+            "mirrors:\n  docker.io:\n    rewrite: {a: b}\n",
+            "has rewrite for docker.io",
+        ),
+        (
+            "mirrors:\n  docker.io: harbor\n",
+            "where a mapping is wanted",
+        ),
         ("mirrors: [", "is not YAML"),
     ] {
         stage.write(FILE, there);
-        assert_refused(stage.run(Runtime::Containerd, CONFIG, &["docker.io"]), contains);
+        assert_refused(
+            stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
+            contains,
+        );
         assert_eq!(stage.read(FILE), there);
     }
 }
@@ -94,7 +133,8 @@ fn what_k3s_asks_instead_of_a_registry_is_kept() {
 #[test]
 fn a_restart_is_named_where_one_is_needed() {
     let stage = stage(None);
-    let told = |runtime, file: &str| restart::told(&stage.root, runtime, &[Path::new(file)]).unwrap();
+    let told =
+        |runtime, file: &str| restart::told(&stage.root, runtime, &[Path::new(file)]).unwrap();
     assert!(told(Runtime::Containerd, FILE).contains("systemctl restart k3s "));
     assert!(told(Runtime::Containerd, "/etc/rancher/rke2/registries.yaml").contains("rke2-agent"));
     assert!(told(Runtime::Containerd, HOSTS).contains("nothing has to be restarted"));

@@ -19,14 +19,24 @@ const TRACE: &[u8; 8] = b"content:";
 pub(super) const USERS: [&str; 2] = ["Basic YWxpY2U6cHc=", "Basic Ym9iOnB3"];
 
 /// Who may read each content, as a bit for each user; 0 is everybody.
-pub(super) const CONTENTS: [(&str, u8); 5] = [("alice", 1), ("second", 1), ("bob", 2), ("both", 3), ("open", 0)];
+pub(super) const CONTENTS: [(&str, u8); 5] = [
+    ("alice", 1),
+    ("second", 1),
+    ("bob", 2),
+    ("both", 3),
+    ("open", 0),
+];
 
 /// Files have the names of the contents.
 pub(super) const FILES: [&str; 5] = ["alice", "second", "bob", "both", "open"];
 
 /// Repositories with the contents that each has.
-pub(super) const REPOSITORIES: [(&str, &[usize]); 4] =
-    [("alice", &[0, 1, 4]), ("bob", &[2, 4]), ("both", &[3]), ("open", &[4])];
+pub(super) const REPOSITORIES: [(&str, &[usize]); 4] = [
+    ("alice", &[0, 1, 4]),
+    ("bob", &[2, 4]),
+    ("both", &[3]),
+    ("open", &[4]),
+];
 
 /// A source, by what the agents' configuration and its owner make of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +57,10 @@ pub(super) struct Directly {
 
 impl Directly {
     fn refused(status: u16) -> Self {
-        Self { status, bytes: Bytes::from_static(b"{}") }
+        Self {
+            status,
+            bytes: Bytes::from_static(b"{}"),
+        }
     }
 
     pub(super) fn digest(&self) -> String {
@@ -78,20 +91,30 @@ pub(super) fn is_content(bytes: &[u8]) -> bool {
 
 impl World {
     pub(super) fn new(seed: u64) -> Self {
-        Self { seed, is_out: AtomicBool::new(false), made: Mutex::default() }
+        Self {
+            seed,
+            is_out: AtomicBool::new(false),
+            made: Mutex::default(),
+        }
     }
 
     fn contents(&self, epoch: usize) -> Vec<(String, Bytes)> {
         let make = || {
             let mut rng = StdRng::seed_from_u64(self.seed.wrapping_add(epoch as u64));
             let mut one = || {
-                let blocks = (0..LENGTH / 16).flat_map(|_| [*TRACE, rng.random::<u64>().to_le_bytes()].concat());
+                let blocks = (0..LENGTH / 16)
+                    .flat_map(|_| [*TRACE, rng.random::<u64>().to_le_bytes()].concat());
                 let bytes: Bytes = blocks.collect::<Vec<u8>>().into();
                 (digest("sha256", &bytes), bytes)
             };
             (0..=CONTENTS.len()).map(|_| one()).collect()
         };
-        self.made.lock().unwrap().entry(epoch).or_insert_with(make).clone()
+        self.made
+            .lock()
+            .unwrap()
+            .entry(epoch)
+            .or_insert_with(make)
+            .clone()
     }
 
     pub(super) fn digest(&self, epoch: usize, content: usize) -> String {
@@ -105,11 +128,16 @@ impl World {
     /// The liar's manifests list what others have.
     fn manifest(&self, site: Site, epoch: usize, repository: &str) -> Bytes {
         let contents = self.contents(epoch);
-        let held = REPOSITORIES.iter().find(|(name, _)| *name == repository).unwrap().1;
+        let held = REPOSITORIES
+            .iter()
+            .find(|(name, _)| *name == repository)
+            .unwrap()
+            .1;
         let listed = contents.iter().take(CONTENTS.len()).enumerate();
         let listed = listed.filter(|(at, _)| site == Site::Liar || held.contains(at));
-        let layers: Vec<(String, Vec<u8>)> =
-            listed.map(|(_, (digest, bytes))| (digest.clone(), bytes.to_vec())).collect();
+        let layers: Vec<(String, Vec<u8>)> = listed
+            .map(|(_, (digest, bytes))| (digest.clone(), bytes.to_vec()))
+            .collect();
         manifest(layers.iter().map(|(digest, bytes)| (digest, bytes))).into()
     }
 
@@ -122,20 +150,44 @@ impl World {
         let refused = || Directly::refused(if user.is_some() { 403 } else { 401 });
         let (epoch, held, rights) = match parts[..] {
             ["v2", at, repository, "manifests", _] => {
-                let rights = CONTENTS.iter().find(|(name, _)| *name == repository).unwrap().1;
+                let rights = CONTENTS
+                    .iter()
+                    .find(|(name, _)| *name == repository)
+                    .unwrap()
+                    .1;
                 if site != Site::Liar && !may(rights) {
                     return refused();
                 }
-                return Directly { status: 200, bytes: self.manifest(site, epoch(at), repository) };
+                return Directly {
+                    status: 200,
+                    bytes: self.manifest(site, epoch(at), repository),
+                };
             }
             ["v2", at, repository, "blobs", digest] => {
-                let held = REPOSITORIES.iter().find(|(name, _)| *name == repository).unwrap().1;
-                let rights = CONTENTS.iter().find(|(name, _)| *name == repository).unwrap().1;
+                let held = REPOSITORIES
+                    .iter()
+                    .find(|(name, _)| *name == repository)
+                    .unwrap()
+                    .1;
+                let rights = CONTENTS
+                    .iter()
+                    .find(|(name, _)| *name == repository)
+                    .unwrap()
+                    .1;
                 if site != Site::Liar && digest == config() && may(rights) {
-                    return Directly { status: 200, bytes: Bytes::from_static(CONFIG) };
+                    return Directly {
+                        status: 200,
+                        bytes: Bytes::from_static(CONFIG),
+                    };
                 }
                 let epoch = epoch(at);
-                (epoch, held.iter().copied().find(|content| self.digest(epoch, *content) == digest), rights)
+                (
+                    epoch,
+                    held.iter()
+                        .copied()
+                        .find(|content| self.digest(epoch, *content) == digest),
+                    rights,
+                )
             }
             // The last of several parameters counts, in whatever letters it is written.
             ["files", at, file] => {
@@ -147,11 +199,17 @@ impl World {
         };
         let contents = self.contents(epoch);
         if site == Site::Liar {
-            return Directly { status: 200, bytes: contents[CONTENTS.len()].1.clone() };
+            return Directly {
+                status: 200,
+                bytes: contents[CONTENTS.len()].1.clone(),
+            };
         }
         match held {
             _ if !may(rights) => refused(),
-            Some(held) => Directly { status: 200, bytes: contents[held].1.clone() },
+            Some(held) => Directly {
+                status: 200,
+                bytes: contents[held].1.clone(),
+            },
             None => Directly::refused(404),
         }
     }
@@ -168,9 +226,17 @@ impl World {
         if seen.path == "/v2/" {
             return Reply::Say(said(seen, reply(200, &[], b"{}")));
         }
-        let Directly { status, bytes } = self.answer(site, &seen.path, seen.header("authorization"));
+        let Directly { status, bytes } =
+            self.answer(site, &seen.path, seen.header("authorization"));
         if status != 200 {
-            return Reply::Say(said(seen, reply(status, &[("www-authenticate", "Basic realm=\"world\"")], &bytes)));
+            return Reply::Say(said(
+                seen,
+                reply(
+                    status,
+                    &[("www-authenticate", "Basic realm=\"world\"")],
+                    &bytes,
+                ),
+            ));
         }
         // Files of different names may have the same tag.
         let kind = if seen.path.contains("/manifests/") {
@@ -178,6 +244,10 @@ impl World {
         } else {
             "application/octet-stream"
         };
-        Reply::Say(right(seen, &bytes, &[("etag", "\"1\""), ("content-type", kind)]))
+        Reply::Say(right(
+            seen,
+            &bytes,
+            &[("etag", "\"1\""), ("content-type", kind)],
+        ))
     }
 }

@@ -50,16 +50,27 @@ impl Subnet {
     pub fn claim() -> io::Result<Self> {
         for network in NETWORKS {
             match TcpListener::bind((host(Some(network), 1), CLAIM_PORT)) {
-                Ok(claim) => return Ok(Self { network: Some(network), _claim: Some(claim) }),
+                Ok(claim) => {
+                    return Ok(Self {
+                        network: Some(network),
+                        _claim: Some(claim),
+                    });
+                }
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
-                    return Ok(Self { network: None, _claim: None });
+                    return Ok(Self {
+                        network: None,
+                        _claim: None,
+                    });
                 }
                 Err(error) => return Err(error),
             }
         }
         // Perhaps something listens on that port at every address.
-        Ok(Self { network: None, _claim: None })
+        Ok(Self {
+            network: None,
+            _claim: None,
+        })
     }
 
     /// The address that is meant for the registry.
@@ -73,12 +84,19 @@ impl Subnet {
     pub(super) fn agents(&self, count: usize, registry: u16) -> io::Result<Vec<Addresses>> {
         let mut taken = BTreeSet::new();
         let last_parts = 2..=u8::MAX - 1;
-        last_parts.take(count).map(|last| Addresses::choose(host(self.network, last), registry, &mut taken)).collect()
+        last_parts
+            .take(count)
+            .map(|last| Addresses::choose(host(self.network, last), registry, &mut taken))
+            .collect()
     }
 }
 
 fn host(network: Option<u8>, last: u8) -> IpAddr {
-    network.map_or(Ipv4Addr::LOCALHOST, |network| Ipv4Addr::new(127, 77, network, last)).into()
+    network
+        .map_or(Ipv4Addr::LOCALHOST, |network| {
+            Ipv4Addr::new(127, 77, network, last)
+        })
+        .into()
 }
 
 impl Addresses {
@@ -94,7 +112,12 @@ impl Addresses {
 
 /// A port of `ip` that is free for TCP and UDP, not `registry`, and not in `taken`, which it is added to. Nothing holds it: another
 /// process may still be quicker, and then the agent says so.
-fn free(ip: IpAddr, preferred: u16, registry: u16, taken: &mut BTreeSet<SocketAddr>) -> io::Result<SocketAddr> {
+fn free(
+    ip: IpAddr,
+    preferred: u16,
+    registry: u16,
+    taken: &mut BTreeSet<SocketAddr>,
+) -> io::Result<SocketAddr> {
     let mut failure = io::Error::from(io::ErrorKind::AddrInUse);
     let ports = std::iter::once(preferred).chain(std::iter::repeat_n(0, PORT_TRIES));
     for port in ports {
@@ -103,7 +126,9 @@ fn free(ip: IpAddr, preferred: u16, registry: u16, taken: &mut BTreeSet<SocketAd
             UdpSocket::bind(address).map(|_| address)
         });
         match opened {
-            Ok(address) if address.port() != registry && taken.insert(address) => return Ok(address),
+            Ok(address) if address.port() != registry && taken.insert(address) => {
+                return Ok(address);
+            }
             Ok(_) => {}
             Err(error) => failure = error,
         }
@@ -120,9 +145,15 @@ mod tests {
     fn two_clusters_have_nothing_in_common() {
         let (one, other) = (Subnet::claim().unwrap(), Subnet::claim().unwrap());
         let all: Vec<Addresses> = [one.agents(5, 0).unwrap(), other.agents(5, 0).unwrap()].concat();
-        let sockets = all.iter().flat_map(|own| [own.proxy, own.peer, own.gossip, own.admin]);
+        let sockets = all
+            .iter()
+            .flat_map(|own| [own.proxy, own.peer, own.gossip, own.admin]);
         assert_eq!(sockets.clone().collect::<BTreeSet<_>>().len(), 40);
-        assert!(sockets.clone().all(|socket| socket.ip().is_loopback() && socket.port() != 0));
+        assert!(
+            sockets
+                .clone()
+                .all(|socket| socket.ip().is_loopback() && socket.port() != 0)
+        );
         if one.network.is_some() && other.network.is_some() {
             assert_ne!(one.registry(), other.registry());
         }
@@ -130,11 +161,21 @@ mod tests {
 
     #[test]
     fn everybody_fits_on_one_address() {
-        let subnet = Subnet { network: None, _claim: None };
+        let subnet = Subnet {
+            network: None,
+            _claim: None,
+        };
         let all = subnet.agents(10, 0).unwrap();
-        let sockets: BTreeSet<_> = all.iter().flat_map(|own| [own.proxy, own.peer, own.gossip, own.admin]).collect();
+        let sockets: BTreeSet<_> = all
+            .iter()
+            .flat_map(|own| [own.proxy, own.peer, own.gossip, own.admin])
+            .collect();
         assert_eq!(sockets.len(), 40);
-        assert!(sockets.iter().all(|socket| socket.ip() == Ipv4Addr::LOCALHOST));
+        assert!(
+            sockets
+                .iter()
+                .all(|socket| socket.ip() == Ipv4Addr::LOCALHOST)
+        );
     }
 
     #[test]
@@ -142,6 +183,9 @@ mod tests {
         let ip = IpAddr::from(Ipv4Addr::LOCALHOST);
         let udp = UdpSocket::bind((ip, 0)).unwrap();
         let address = udp.local_addr().unwrap();
-        assert_ne!(free(ip, address.port(), 0, &mut BTreeSet::new()).unwrap(), address);
+        assert_ne!(
+            free(ip, address.port(), 0, &mut BTreeSet::new()).unwrap(),
+            address
+        );
     }
 }

@@ -53,7 +53,14 @@ impl Agent {
         program: PathBuf,
         tls: Arc<rustls::ClientConfig>,
     ) -> Self {
-        Self { name, addresses, home, program, tls, child: None }
+        Self {
+            name,
+            addresses,
+            home,
+            program,
+            tls,
+            child: None,
+        }
     }
 
     /// Its name, `agent-1` and on.
@@ -112,7 +119,11 @@ impl Agent {
     /// As [`Agent::start`].
     pub fn start_with(&mut self, environment: &[(&str, &str)]) -> anyhow::Result<()> {
         let path = self.log_file();
-        let log = File::options().create(true).append(true).open(&path).and_then(|log| Ok((log.try_clone()?, log)));
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .and_then(|log| Ok((log.try_clone()?, log)));
         let (out, err) = log.with_context(|| format!("cannot write {}", path.display()))?;
         let mut command = Command::new(&self.program);
         command.arg("agent").arg("--config").arg(self.config_file());
@@ -123,8 +134,16 @@ impl Agent {
             command.env_remove(name);
         }
         command.envs(environment.iter().copied());
-        command.stdin(Stdio::null()).stdout(out).stderr(err).kill_on_drop(true);
-        self.child = Some(command.spawn().with_context(|| format!("cannot run {}", self.program.display()))?);
+        command
+            .stdin(Stdio::null())
+            .stdout(out)
+            .stderr(err)
+            .kill_on_drop(true);
+        self.child = Some(
+            command
+                .spawn()
+                .with_context(|| format!("cannot run {}", self.program.display()))?,
+        );
         Ok(())
     }
 
@@ -132,7 +151,11 @@ impl Agent {
     pub async fn stop(&mut self) {
         let Some(child) = &mut self.child else { return };
         // The id is there until the process has been waited for, so it is no other's.
-        if let Some(id) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw) {
+        if let Some(id) = child
+            .id()
+            .and_then(|id| i32::try_from(id).ok())
+            .and_then(Pid::from_raw)
+        {
             // It fails only if the process has just ended.
             let _ = kill_process(id, Signal::TERM);
         }
@@ -152,9 +175,16 @@ impl Agent {
 
     /// Whether the process runs.
     pub(super) fn running(&mut self) -> anyhow::Result<()> {
-        let exited = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+        let exited = self
+            .child
+            .as_mut()
+            .and_then(|child| child.try_wait().ok().flatten());
         match exited {
-            Some(status) => bail!("{} ended by itself: {status}\n{}", self.name, self.log_tail()),
+            Some(status) => bail!(
+                "{} ended by itself: {status}\n{}",
+                self.name,
+                self.log_tail()
+            ),
             None => Ok(()),
         }
     }
@@ -212,7 +242,9 @@ impl Agent {
 
 /// The value of an unlabelled sample in the text format of OpenMetrics.
 fn sample(text: &str, name: &str) -> Option<u64> {
-    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     value.split(' ').next()?.parse().ok()
 }
 
@@ -225,7 +257,12 @@ fn tail(path: &Path) -> std::io::Result<String> {
     let text = String::from_utf8_lossy(&bytes);
     let cut = length > LOG_TAIL_BYTES;
     // What is left of the first line says nothing.
-    let text = if cut { text.split_once('\n').map_or(text.as_ref(), |(_, rest)| rest) } else { text.as_ref() };
+    let text = if cut {
+        text.split_once('\n')
+            .map_or(text.as_ref(), |(_, rest)| rest)
+    } else {
+        text.as_ref()
+    };
     Ok(text.trim_end().to_owned())
 }
 
@@ -249,13 +286,20 @@ mod tests {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, metrics.exposition()).unwrap();
         assert_eq!(sample(&text, "darter_members"), Some(5));
-        assert_eq!(sample(&text, "darter_registry_received_bytes_total"), Some(1 << 40));
+        assert_eq!(
+            sample(&text, "darter_registry_received_bytes_total"),
+            Some(1 << 40)
+        );
     }
 
     #[test]
     fn sources_are_read_with_and_without_peers() {
-        let sources: Sources = serde_json::from_str(r#"{"registry_bytes": 5, "peers": {"127.0.0.1:1": 7}}"#).unwrap();
-        assert_eq!((sources.registry_bytes, sources.peers["127.0.0.1:1"]), (5, 7));
+        let sources: Sources =
+            serde_json::from_str(r#"{"registry_bytes": 5, "peers": {"127.0.0.1:1": 7}}"#).unwrap();
+        assert_eq!(
+            (sources.registry_bytes, sources.peers["127.0.0.1:1"]),
+            (5, 7)
+        );
         let sources: Sources = serde_json::from_str(r#"{"registry_bytes": 5}"#).unwrap();
         assert!(sources.peers.is_empty());
     }

@@ -31,7 +31,11 @@ impl Rendered<'_> {
     fn value(&self) -> Value {
         let others = self.all.iter().filter(|other| *other != self.own);
         let others: Vec<String> = others.map(|other| other.gossip.to_string()).collect();
-        let discovery = if others.is_empty() { json!([]) } else { json!([{"static": {"addresses": others}}]) };
+        let discovery = if others.is_empty() {
+            json!([])
+        } else {
+            json!([{"static": {"addresses": others}}])
+        };
         let policy = match self.ca_file {
             Some(ca_file) => json!({"ca_file": ca_file}),
             None => json!({"insecure_http": true}),
@@ -78,7 +82,12 @@ mod tests {
 
     fn addresses(last: u8) -> Addresses {
         let at = |port| SocketAddr::from(([127, 77, 0, last], port));
-        Addresses { proxy: at(65_001), peer: at(15_001), gossip: at(8002), admin: at(15_003) }
+        Addresses {
+            proxy: at(65_001),
+            peer: at(15_001),
+            gossip: at(8002),
+            admin: at(15_003),
+        }
     }
 
     fn rendered(all: &[Addresses], ca_file: Option<&Path>, overrides: &Value) -> Value {
@@ -103,14 +112,23 @@ mod tests {
     fn the_file_says_what_the_contract_names() {
         let all = [addresses(2), addresses(3), addresses(4)];
         let value = rendered(&all, Some(Path::new("/demo/ca.crt")), &Value::Null);
-        assert_eq!(value["node"], json!({"name": "agent-1", "cluster": "demo", "advertise": "127.77.0.2"}));
+        assert_eq!(
+            value["node"],
+            json!({"name": "agent-1", "cluster": "demo", "advertise": "127.77.0.2"})
+        );
         assert_eq!(value["proxy"]["listen"], "127.77.0.2:65001");
         assert_eq!(value["peer"]["listen"], "127.77.0.2:15001");
         assert_eq!(value["gossip"]["listen"], "127.77.0.2:8002");
         assert_eq!(value["admin"]["listen"], "127.77.0.2:15003");
         let others = ["127.77.0.3:8002", "127.77.0.4:8002"];
-        assert_eq!(value["discovery"], json!([{"static": {"addresses": others}}]));
-        assert_eq!(value["registries"], json!({"127.77.0.1:5000": {"ca_file": "/demo/ca.crt"}}));
+        assert_eq!(
+            value["discovery"],
+            json!([{"static": {"addresses": others}}])
+        );
+        assert_eq!(
+            value["registries"],
+            json!({"127.77.0.1:5000": {"ca_file": "/demo/ca.crt"}})
+        );
         assert_eq!(value["hijack"]["hosts"], json!(["127.77.0.1:5000"]));
         assert_eq!(value["hijack"]["key"], "/demo/a home/agent-1/hijack.key");
         assert_eq!(value["cache"]["dir"], "/demo/a home/agent-1/cache");
@@ -120,14 +138,18 @@ mod tests {
     fn one_agent_discovers_nobody_and_plain_http_is_said() {
         let value = rendered(&[addresses(2)], None, &Value::Null);
         assert_eq!(value["discovery"], json!([]));
-        assert_eq!(value["registries"], json!({"127.77.0.1:5000": {"insecure_http": true}}));
+        assert_eq!(
+            value["registries"],
+            json!({"127.77.0.1:5000": {"insecure_http": true}})
+        );
     }
 
     #[test]
     fn overrides_replace_what_they_name_and_nothing_else() {
         let over = json!({"cache": {"max_size": "64MiB"}, "hijack": {"hosts": []}, "verify": "before_stream"});
         let value = rendered(&[addresses(2)], None, &over);
-        let expected = json!({"dir": "/demo/a home/agent-1/cache", "min_free": "0%", "max_size": "64MiB"});
+        let expected =
+            json!({"dir": "/demo/a home/agent-1/cache", "min_free": "0%", "max_size": "64MiB"});
         assert_eq!(value["cache"], expected);
         assert_eq!(value["hijack"]["hosts"], json!([]));
         assert_eq!(value["verify"], "before_stream");

@@ -31,9 +31,19 @@ fn cluster(program: PathBuf) -> anyhow::Result<Cluster> {
 
 fn start(program: PathBuf) -> anyhow::Result<Cluster> {
     let subnet = Subnet::claim().unwrap();
-    let registry =
-        Upstream { address: SocketAddr::new(subnet.registry(), 5000), authority_pem: Some("not read here".to_owned()) };
-    Cluster::start(&Options { agents: 2, program, registry, overrides: serde_json::Value::Null }, &subnet)
+    let registry = Upstream {
+        address: SocketAddr::new(subnet.registry(), 5000),
+        authority_pem: Some("not read here".to_owned()),
+    };
+    Cluster::start(
+        &Options {
+            agents: 2,
+            program,
+            registry,
+            overrides: serde_json::Value::Null,
+        },
+        &subnet,
+    )
 }
 
 #[tokio::test]
@@ -41,7 +51,10 @@ async fn an_agent_that_ends_is_reported_with_its_last_words() {
     let (_directory, program) = program("echo \"cannot do $1 $2\" >&2; exit 2");
     let mut cluster = cluster(program).unwrap();
     let failed = cluster.ready(PATIENCE).await.unwrap_err();
-    assert_eq!(failed.to_string(), "agent-1 ended by itself: exit status: 2\ncannot do agent --config");
+    assert_eq!(
+        failed.to_string(),
+        "agent-1 ended by itself: exit status: 2\ncannot do agent --config"
+    );
 }
 
 #[tokio::test]
@@ -49,7 +62,12 @@ async fn an_agent_that_never_gets_ready_is_reported() {
     let (_directory, program) = program("exec sleep 600");
     let mut cluster = cluster(program).unwrap();
     let failed = cluster.ready(Duration::from_millis(200)).await.unwrap_err();
-    assert!(failed.to_string().starts_with("agent-1 was not ready after 200ms: "), "{failed}");
+    assert!(
+        failed
+            .to_string()
+            .starts_with("agent-1 was not ready after 200ms: "),
+        "{failed}"
+    );
 }
 
 #[tokio::test]
@@ -60,11 +78,18 @@ async fn stopping_ends_the_processes_and_removes_the_files() {
     let mode = |path: PathBuf| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(directory.join("secret")), 0o600);
     assert_eq!(mode(directory.join("agent-2/hijack.key")), 0o600);
-    let ids: Vec<u32> = cluster.agents().iter().map(|agent| agent.process_id().unwrap()).collect();
+    let ids: Vec<u32> = cluster
+        .agents()
+        .iter()
+        .map(|agent| agent.process_id().unwrap())
+        .collect();
     cluster.stop().await.unwrap();
     assert!(!directory.exists());
     // Waited for, so not even a zombie has the number.
-    assert!(ids.iter().all(|id| !Path::new(&format!("/proc/{id}/exe")).exists()));
+    assert!(
+        ids.iter()
+            .all(|id| !Path::new(&format!("/proc/{id}/exe")).exists())
+    );
 }
 
 #[tokio::test]
@@ -86,11 +111,22 @@ async fn what_cannot_be_run_is_said() {
     let failed = cluster(PathBuf::from("/nowhere/darter")).unwrap_err();
     assert_eq!(failed.to_string(), "cannot run /nowhere/darter");
     let subnet = Subnet::claim().unwrap();
-    let registry = Upstream { address: SocketAddr::new(subnet.registry(), 5000), authority_pem: None };
+    let registry = Upstream {
+        address: SocketAddr::new(subnet.registry(), 5000),
+        authority_pem: None,
+    };
     for agents in [0, AGENTS_MAX + 1] {
         let program = PathBuf::from("/nowhere/darter");
-        let options = Options { agents, program, registry: registry.clone(), overrides: serde_json::Value::Null };
+        let options = Options {
+            agents,
+            program,
+            registry: registry.clone(),
+            overrides: serde_json::Value::Null,
+        };
         let refused = Cluster::start(&options, &subnet).unwrap_err();
-        assert_eq!(refused.to_string(), format!("{agents} agents: it takes 1 to 64"));
+        assert_eq!(
+            refused.to_string(),
+            format!("{agents} agents: it takes 1 to 64")
+        );
     }
 }

@@ -55,7 +55,10 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) fn new(bytes_per_second: NonZeroU64) -> Self {
-        Self { bytes_per_second, free: Mutex::new(Instant::now()) }
+        Self {
+            bytes_per_second,
+            free: Mutex::new(Instant::now()),
+        }
     }
 
     /// Books the time that `bytes` take and returns its end, when they may go.
@@ -107,11 +110,15 @@ impl Part {
         if self.left.is_empty() {
             return Poll::Ready(None);
         }
-        let most = self.pace.as_ref().map_or(CHUNK_BYTES, |pace| pace.chunk_bytes());
+        let most = self
+            .pace
+            .as_ref()
+            .map_or(CHUNK_BYTES, |pace| pace.chunk_bytes());
         let range = self.left.start..self.left.end.min(self.left.start + most);
         if let Some(pace) = &self.pace {
-            let due =
-                self.due.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(pace.book(range.end - range.start))));
+            let due = self.due.get_or_insert_with(|| {
+                Box::pin(tokio::time::sleep_until(pace.book(range.end - range.start)))
+            });
             ready!(due.as_mut().poll(context));
             self.due = None;
         }
@@ -119,7 +126,10 @@ impl Part {
         if let Some(warm) = self.warms.as_ref().filter(|_| self.left.is_empty()) {
             warm.store(true, Ordering::Release);
         }
-        Poll::Ready(Some(Chunk { bytes: self.bytes(&range), taken: Some(Arc::clone(&self.taken)) }))
+        Poll::Ready(Some(Chunk {
+            bytes: self.bytes(&range),
+            taken: Some(Arc::clone(&self.taken)),
+        }))
     }
 
     fn bytes(&self, range: &Range<u64>) -> Bytes {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use darter_common::lock::lock;
 use darter_tracker::Digest;
 use http::header::{
-    ACCEPT_RANGES, ALLOW, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderMap, IF_RANGE,
-    LOCATION, RANGE, RETRY_AFTER, WWW_AUTHENTICATE,
+    ACCEPT_RANGES, ALLOW, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG,
+    HeaderMap, IF_RANGE, LOCATION, RANGE, RETRY_AFTER, WWW_AUTHENTICATE,
 };
 use http::response::Builder;
 use http::{Method, Request, Response, StatusCode};
@@ -24,14 +24,46 @@ const CONTENT_DIGEST: &str = "docker-content-digest";
 /// A status, and what the specification has in the body of an error: its code, and a message.
 type Refusal = (StatusCode, &'static str, &'static str);
 
-const BLOB_UNKNOWN: Refusal = (StatusCode::NOT_FOUND, "BLOB_UNKNOWN", "blob unknown to registry");
-const DIGEST_INVALID: Refusal = (StatusCode::BAD_REQUEST, "DIGEST_INVALID", "the digest is malformed");
-const MANIFEST_UNKNOWN: Refusal = (StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", "manifest unknown");
-const NAME_UNKNOWN: Refusal = (StatusCode::NOT_FOUND, "NAME_UNKNOWN", "repository name not known to registry");
-const RANGE_INVALID: Refusal = (StatusCode::RANGE_NOT_SATISFIABLE, "RANGE_INVALID", "the blob has no such bytes");
-const TOO_MANY_REQUESTS: Refusal = (StatusCode::TOO_MANY_REQUESTS, "TOOMANYREQUESTS", "too many requests");
-const UNAUTHORIZED: Refusal = (StatusCode::UNAUTHORIZED, "UNAUTHORIZED", "authentication required");
-const UNSUPPORTED: Refusal = (StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", "this registry only serves pulls");
+const BLOB_UNKNOWN: Refusal = (
+    StatusCode::NOT_FOUND,
+    "BLOB_UNKNOWN",
+    "blob unknown to registry",
+);
+const DIGEST_INVALID: Refusal = (
+    StatusCode::BAD_REQUEST,
+    "DIGEST_INVALID",
+    "the digest is malformed",
+);
+const MANIFEST_UNKNOWN: Refusal = (
+    StatusCode::NOT_FOUND,
+    "MANIFEST_UNKNOWN",
+    "manifest unknown",
+);
+const NAME_UNKNOWN: Refusal = (
+    StatusCode::NOT_FOUND,
+    "NAME_UNKNOWN",
+    "repository name not known to registry",
+);
+const RANGE_INVALID: Refusal = (
+    StatusCode::RANGE_NOT_SATISFIABLE,
+    "RANGE_INVALID",
+    "the blob has no such bytes",
+);
+const TOO_MANY_REQUESTS: Refusal = (
+    StatusCode::TOO_MANY_REQUESTS,
+    "TOOMANYREQUESTS",
+    "too many requests",
+);
+const UNAUTHORIZED: Refusal = (
+    StatusCode::UNAUTHORIZED,
+    "UNAUTHORIZED",
+    "authentication required",
+);
+const UNSUPPORTED: Refusal = (
+    StatusCode::METHOD_NOT_ALLOWED,
+    "UNSUPPORTED",
+    "this registry only serves pulls",
+);
 
 /// Whether the body is wanted too.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,12 +77,26 @@ pub(super) fn respond<B>(shared: &Shared, request: &Request<B>) -> Response<Answ
     let want = match *request.method() {
         Method::GET => Want::Body,
         Method::HEAD => Want::Head,
-        _ => return refuse(Response::builder().header(ALLOW, "GET, HEAD"), UNSUPPORTED, Want::Body),
+        _ => {
+            return refuse(
+                Response::builder().header(ALLOW, "GET, HEAD"),
+                UNSUPPORTED,
+                Want::Body,
+            );
+        }
     };
-    let given = request.headers().get(AUTHORIZATION).and_then(|given| given.to_str().ok());
-    let by_password = shared.authorization.as_deref().is_none_or(|expected| given == Some(expected));
+    let given = request
+        .headers()
+        .get(AUTHORIZATION)
+        .and_then(|given| given.to_str().ok());
+    let by_password = shared
+        .authorization
+        .as_deref()
+        .is_none_or(|expected| given == Some(expected));
     let let_in = match shared.options.token_life {
-        Some(life) if request.uri().path() != token::PATH => token::is_good(given, life, shared.started),
+        Some(life) if request.uri().path() != token::PATH => {
+            token::is_good(given, life, shared.started)
+        }
         _ => by_password,
     };
     if !let_in {
@@ -58,8 +104,17 @@ pub(super) fn respond<B>(shared: &Shared, request: &Request<B>) -> Response<Answ
         let head = Response::builder().header(WWW_AUTHENTICATE, token::challenge(shared, request));
         return refuse(head, UNAUTHORIZED, want);
     }
-    if let Some(life) = shared.options.token_life.filter(|_| request.uri().path() == token::PATH) {
-        return held(Response::builder(), "application/json", token::make(shared.started, life).into(), want);
+    if let Some(life) = shared
+        .options
+        .token_life
+        .filter(|_| request.uri().path() == token::PATH)
+    {
+        return held(
+            Response::builder(),
+            "application/json",
+            token::make(shared.started, life).into(),
+            want,
+        );
     }
     let Some(path) = request.uri().path().strip_prefix("/v2") else {
         return refuse(Response::builder(), NAME_UNKNOWN, want);
@@ -80,12 +135,21 @@ pub(super) fn respond<B>(shared: &Shared, request: &Request<B>) -> Response<Answ
             Some(storage) => moved(storage, request.uri().path()),
             None => blob(shared, repository, last, request.headers(), want),
         },
-        "tags" if last == "list" => tags(repository, name.unwrap_or_default().trim_start_matches('/'), want),
+        "tags" if last == "list" => tags(
+            repository,
+            name.unwrap_or_default().trim_start_matches('/'),
+            want,
+        ),
         _ => refuse(Response::builder(), NAME_UNKNOWN, want),
     }
 }
 
-fn manifest(shared: &Shared, repository: &Repository, reference: &str, want: Want) -> Response<Answer> {
+fn manifest(
+    shared: &Shared,
+    repository: &Repository,
+    reference: &str,
+    want: Want,
+) -> Response<Answer> {
     let digest = if reference.contains(':') {
         match reference.parse() {
             Ok(digest) => Some(digest),
@@ -105,25 +169,45 @@ fn manifest(shared: &Shared, repository: &Repository, reference: &str, want: Wan
 /// How long a GET of a blob waits for the registry to have it.
 pub(super) fn blob_delay<B>(shared: &Shared, request: &Request<B>) -> Duration {
     let blob = *request.method() == Method::GET && request.uri().path().contains("/blobs/");
-    if blob { shared.options.blob_delay } else { Duration::ZERO }
+    if blob {
+        shared.options.blob_delay
+    } else {
+        Duration::ZERO
+    }
 }
 
 fn moved(storage: &str, path: &str) -> Response<Answer> {
-    let head = Response::builder().status(StatusCode::TEMPORARY_REDIRECT).header(LOCATION, format!("{storage}{path}"));
+    let head = Response::builder()
+        .status(StatusCode::TEMPORARY_REDIRECT)
+        .header(LOCATION, format!("{storage}{path}"));
     finish(head.header(CONTENT_LENGTH, 0), Answer::empty())
 }
 
 fn tags(repository: &Repository, name: &str, want: Want) -> Response<Answer> {
     let tags: Vec<&String> = repository.tags.keys().collect();
     let list = serde_json::json!({"name": name, "tags": tags});
-    held(Response::builder(), "application/json", list.to_string().into(), want)
+    held(
+        Response::builder(),
+        "application/json",
+        list.to_string().into(),
+        want,
+    )
 }
 
-fn blob(shared: &Shared, repository: &Repository, digest: &str, asked: &HeaderMap, want: Want) -> Response<Answer> {
+fn blob(
+    shared: &Shared,
+    repository: &Repository,
+    digest: &str,
+    asked: &HeaderMap,
+    want: Want,
+) -> Response<Answer> {
     let Ok(digest) = digest.parse::<Digest>() else {
         return refuse(Response::builder(), DIGEST_INVALID, want);
     };
-    let served = shared.blobs.get(&digest).filter(|_| repository.blobs.contains(&digest));
+    let served = shared
+        .blobs
+        .get(&digest)
+        .filter(|_| repository.blobs.contains(&digest));
     let Some(served) = served else {
         return refuse(Response::builder(), BLOB_UNKNOWN, want);
     };
@@ -138,15 +222,27 @@ fn blob(shared: &Shared, repository: &Repository, digest: &str, asked: &HeaderMa
     }
     if let Some(left) = lock(&shared.rest).left(Instant::now()) {
         let seconds = left.as_secs() + u64::from(left.subsec_nanos() > 0);
-        return refuse(Response::builder().header(RETRY_AFTER, seconds), TOO_MANY_REQUESTS, want);
+        return refuse(
+            Response::builder().header(RETRY_AFTER, seconds),
+            TOO_MANY_REQUESTS,
+            want,
+        );
     }
     let cold = shared.options.cold && !served.warm.load(Ordering::Acquire);
-    let range = if shared.options.ranges && !cold { asked_range(asked, &digest, length) } else { Asked::Whole };
+    let range = if shared.options.ranges && !cold {
+        asked_range(asked, &digest, length)
+    } else {
+        Asked::Whole
+    };
     let (head, range) = match range {
         Asked::Whole => (head, 0..length),
         Asked::Part(range) => {
             let content = format!("bytes {}-{}/{length}", range.start, range.end - 1);
-            (head.status(StatusCode::PARTIAL_CONTENT).header(CONTENT_RANGE, content), range)
+            (
+                head.status(StatusCode::PARTIAL_CONTENT)
+                    .header(CONTENT_RANGE, content),
+                range,
+            )
         }
         Asked::Nothing => {
             let head = Response::builder().header(CONTENT_RANGE, format!("bytes */{length}"));
@@ -184,21 +280,31 @@ enum Asked {
 }
 
 fn asked_range(headers: &HeaderMap, digest: &Digest, length: u64) -> Asked {
-    if headers.get(IF_RANGE).is_some_and(|tag| tag.as_bytes() != etag(digest).as_bytes()) {
+    if headers
+        .get(IF_RANGE)
+        .is_some_and(|tag| tag.as_bytes() != etag(digest).as_bytes())
+    {
         return Asked::Whole;
     }
     let range = headers.get(RANGE).and_then(|range| range.to_str().ok());
-    range.and_then(|range| byte_range(range, length)).unwrap_or(Asked::Whole)
+    range
+        .and_then(|range| byte_range(range, length))
+        .unwrap_or(Asked::Whole)
 }
 
 fn byte_range(text: &str, length: u64) -> Option<Asked> {
     let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
     let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let range = match (first.trim(), last.trim()) {
-        ("", suffix) if digits(suffix) => length.saturating_sub(suffix.parse().unwrap_or(u64::MAX))..length,
+        ("", suffix) if digits(suffix) => {
+            length.saturating_sub(suffix.parse().unwrap_or(u64::MAX))..length
+        }
         (first, "") if digits(first) => first.parse().unwrap_or(u64::MAX)..length,
         (first, last) if digits(first) && digits(last) => {
-            let (first, last) = (first.parse().unwrap_or(u64::MAX), last.parse::<u64>().unwrap_or(u64::MAX));
+            let (first, last) = (
+                first.parse().unwrap_or(u64::MAX),
+                last.parse::<u64>().unwrap_or(u64::MAX),
+            );
             if last < first {
                 return None;
             }
@@ -206,7 +312,11 @@ fn byte_range(text: &str, length: u64) -> Option<Asked> {
         }
         _ => return None,
     };
-    Some(if range.is_empty() { Asked::Nothing } else { Asked::Part(range) })
+    Some(if range.is_empty() {
+        Asked::Nothing
+    } else {
+        Asked::Part(range)
+    })
 }
 
 fn etag(digest: &Digest) -> String {
@@ -214,22 +324,45 @@ fn etag(digest: &Digest) -> String {
 }
 
 fn identified(digest: &Digest) -> Builder {
-    Response::builder().header(CONTENT_DIGEST, digest.to_string()).header(ETAG, etag(digest))
+    Response::builder()
+        .header(CONTENT_DIGEST, digest.to_string())
+        .header(ETAG, etag(digest))
 }
 
 fn refuse(head: Builder, (status, code, message): Refusal, want: Want) -> Response<Answer> {
     let body = serde_json::json!({"errors": [{"code": code, "message": message, "detail": null}]});
-    held(head.status(status), "application/json", body.to_string().into(), want)
+    held(
+        head.status(status),
+        "application/json",
+        body.to_string().into(),
+        want,
+    )
 }
 
-fn held(head: Builder, content_type: &'static str, bytes: bytes::Bytes, want: Want) -> Response<Answer> {
-    let head = head.header(CONTENT_TYPE, content_type).header(CONTENT_LENGTH, bytes.len());
-    finish(head, if want == Want::Body { Answer::Held(Some(bytes)) } else { Answer::empty() })
+fn held(
+    head: Builder,
+    content_type: &'static str,
+    bytes: bytes::Bytes,
+    want: Want,
+) -> Response<Answer> {
+    let head = head
+        .header(CONTENT_TYPE, content_type)
+        .header(CONTENT_LENGTH, bytes.len());
+    finish(
+        head,
+        if want == Want::Body {
+            Answer::Held(Some(bytes))
+        } else {
+            Answer::empty()
+        },
+    )
 }
 
 fn finish(head: Builder, body: Answer) -> Response<Answer> {
     // Every header above is printable ASCII, so the fallback is never taken.
-    head.header(API_VERSION, "registry/2.0").body(body).unwrap_or_else(|_| Response::new(Answer::empty()))
+    head.header(API_VERSION, "registry/2.0")
+        .body(body)
+        .unwrap_or_else(|_| Response::new(Answer::empty()))
 }
 
 #[cfg(test)]

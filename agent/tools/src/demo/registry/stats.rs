@@ -43,7 +43,9 @@ impl Stats {
     #[must_use]
     pub fn blob_cuts(&self) -> u64 {
         let served = self.blobs.values().flat_map(|blob| &blob.served);
-        served.filter(|served| served.sent_range() != served.range).count() as u64
+        served
+            .filter(|served| served.sent_range() != served.range)
+            .count() as u64
     }
 
     /// HEADs of blobs that were answered 200.
@@ -84,7 +86,10 @@ impl BlobStats {
     #[must_use]
     pub fn times_sent(&self, range: &Range<u64>) -> usize {
         let overlaps = |sent: Range<u64>| sent.start.max(range.start) < sent.end.min(range.end);
-        self.served.iter().filter(|served| overlaps(served.sent_range())).count()
+        self.served
+            .iter()
+            .filter(|served| overlaps(served.sent_range()))
+            .count()
     }
 }
 
@@ -182,10 +187,10 @@ impl BlobCount {
 
     pub(super) fn read(&self) -> BlobStats {
         let gets = lock(&self.gets);
-        let served = gets
-            .answers
-            .iter()
-            .map(|(range, sent)| Served { range: range.clone(), sent_bytes: sent.load(Ordering::Relaxed) });
+        let served = gets.answers.iter().map(|(range, sent)| Served {
+            range: range.clone(),
+            sent_bytes: sent.load(Ordering::Relaxed),
+        });
         let served: Vec<Served> = served.collect();
         let listed: u64 = served.iter().map(|served| served.sent_bytes).sum();
         BlobStats {
@@ -202,8 +207,14 @@ mod tests {
     use super::*;
 
     fn blob(sent: &[Range<u64>]) -> BlobStats {
-        let served = sent.iter().map(|sent| Served { range: sent.start..1000, sent_bytes: sent.end - sent.start });
-        BlobStats { served: served.collect(), ..BlobStats::default() }
+        let served = sent.iter().map(|sent| Served {
+            range: sent.start..1000,
+            sent_bytes: sent.end - sent.start,
+        });
+        BlobStats {
+            served: served.collect(),
+            ..BlobStats::default()
+        }
     }
 
     #[test]
@@ -233,6 +244,9 @@ mod tests {
         }
         let stats = count.read();
         assert_eq!(stats.served.len(), REQUESTS_MAX);
-        assert_eq!((stats.gets, stats.body_bytes), (REQUESTS_MAX as u64 + 3, 2 * (REQUESTS_MAX as u64 + 3)));
+        assert_eq!(
+            (stats.gets, stats.body_bytes),
+            (REQUESTS_MAX as u64 + 3, 2 * (REQUESTS_MAX as u64 + 3))
+        );
     }
 }

@@ -20,7 +20,9 @@ fn image() -> Image {
 
 async fn registry(options: Options) -> (Registry, Client, Image) {
     let image = image();
-    let registry = Registry::start(std::slice::from_ref(&image), options).await.unwrap();
+    let registry = Registry::start(std::slice::from_ref(&image), options)
+        .await
+        .unwrap();
     let client = Client::direct(registry.address(), None);
     (registry, client, image)
 }
@@ -34,7 +36,10 @@ async fn ask(client: &Client, method: Method, path: &str, range: Option<&str>) -
 }
 
 fn header<'a>(reply: &'a Response<Bytes>, name: &str) -> &'a str {
-    reply.headers().get(name).map_or("", |value| value.to_str().unwrap())
+    reply
+        .headers()
+        .get(name)
+        .map_or("", |value| value.to_str().unwrap())
 }
 
 fn code(reply: &Response<Bytes>) -> String {
@@ -58,14 +63,30 @@ async fn settled(registry: &Registry, bytes: u64) -> Stats {
 async fn a_pull_over_https_is_counted_to_the_byte() {
     let authority = Authority::new("registry test", &["127.0.0.1"]).unwrap();
     let tls = Some(authority.server("127.0.0.1").unwrap());
-    let (registry, client, image) = registry(Options { tls, ..Options::default() }).await;
-    let client = Client { tls: Some(authority.client().unwrap()), ..client };
+    let (registry, client, image) = registry(Options {
+        tls,
+        ..Options::default()
+    })
+    .await;
+    let client = Client {
+        tls: Some(authority.client().unwrap()),
+        ..client
+    };
     let transfer = Transfer::default();
     let pulled = client.pull("demo/app", "latest", &transfer).await.unwrap();
-    assert_eq!((pulled.digests_checked, pulled.blob_bytes), (4, image.blob_bytes()));
-    assert_eq!((transfer.done_bytes(), transfer.expected_bytes()), (image.blob_bytes(), image.blob_bytes()));
+    assert_eq!(
+        (pulled.digests_checked, pulled.blob_bytes),
+        (4, image.blob_bytes())
+    );
+    assert_eq!(
+        (transfer.done_bytes(), transfer.expected_bytes()),
+        (image.blob_bytes(), image.blob_bytes())
+    );
     let stats = settled(&registry, image.blob_bytes()).await;
-    assert_eq!((stats.blob_bytes(), stats.blob_gets(), stats.manifests), (image.blob_bytes(), 4, 1));
+    assert_eq!(
+        (stats.blob_bytes(), stats.blob_gets(), stats.manifests),
+        (image.blob_bytes(), 4, 1)
+    );
     assert!(stats.blobs.values().all(|blob| blob.repeated_bytes() == 0));
     assert_eq!(stats.blob_cuts(), 0);
     registry.stop().await;
@@ -74,16 +95,31 @@ async fn a_pull_over_https_is_counted_to_the_byte() {
 #[tokio::test]
 async fn a_certificate_counts_if_the_clients_authority_vouches_for_the_host() {
     let authority = |hosts: &[&str]| Authority::new("registry test", hosts).unwrap();
-    let (own, elsewhere) = (authority(&["127.0.0.1"]), authority(&["127.0.0.9", "example.org"]));
+    let (own, elsewhere) = (
+        authority(&["127.0.0.1"]),
+        authority(&["127.0.0.9", "example.org"]),
+    );
     for (what, server, client_trusts) in [
         ("another authority", &own, &authority(&["127.0.0.1"])),
         ("an authority for other hosts", &elsewhere, &elsewhere),
     ] {
         let tls = Some(server.server("127.0.0.1").unwrap());
-        let (_registry, client, _) = registry(Options { tls, ..Options::default() }).await;
-        let client = Client { tls: Some(client_trusts.client().unwrap()), ..client };
-        let refused = client.pull("demo/app", "latest", &Transfer::default()).await;
-        assert!(refused.unwrap_err().to_string().starts_with("no TLS with "), "{what}");
+        let (_registry, client, _) = registry(Options {
+            tls,
+            ..Options::default()
+        })
+        .await;
+        let client = Client {
+            tls: Some(client_trusts.client().unwrap()),
+            ..client
+        };
+        let refused = client
+            .pull("demo/app", "latest", &Transfer::default())
+            .await;
+        assert!(
+            refused.unwrap_err().to_string().starts_with("no TLS with "),
+            "{what}"
+        );
     }
 }
 
@@ -91,34 +127,79 @@ async fn a_certificate_counts_if_the_clients_authority_vouches_for_the_host() {
 async fn blobs_come_whole_and_in_ranges() {
     let (registry, client, image) = registry(Options::default()).await;
     let blob = &image.layers()[1];
-    let (path, length) = (format!("/v2/demo/app/blobs/{}", blob.digest()), blob.length());
+    let (path, length) = (
+        format!("/v2/demo/app/blobs/{}", blob.digest()),
+        blob.length(),
+    );
 
     let head = ask(&client, Method::HEAD, &path, Some("bytes=0-1")).await;
     assert_eq!((head.status(), head.body().len()), (StatusCode::OK, 0));
     assert_eq!(header(&head, "content-length"), length.to_string());
-    assert_eq!(header(&head, "docker-content-digest"), blob.digest().to_string());
+    assert_eq!(
+        header(&head, "docker-content-digest"),
+        blob.digest().to_string()
+    );
     assert_eq!(header(&head, "accept-ranges"), "bytes");
-    assert_eq!(header(&head, "docker-distribution-api-version"), "registry/2.0");
+    assert_eq!(
+        header(&head, "docker-distribution-api-version"),
+        "registry/2.0"
+    );
 
     let whole = ask(&client, Method::GET, &path, None).await;
-    assert_eq!((whole.status(), whole.body()), (StatusCode::OK, &blob.read(0..length)));
+    assert_eq!(
+        (whole.status(), whole.body()),
+        (StatusCode::OK, &blob.read(0..length))
+    );
 
     let part = ask(&client, Method::GET, &path, Some("bytes=1000-70000")).await;
-    assert_eq!((part.status(), part.body()), (StatusCode::PARTIAL_CONTENT, &blob.read(1000..70_001)));
-    assert_eq!(header(&part, "content-range"), format!("bytes 1000-70000/{length}"));
+    assert_eq!(
+        (part.status(), part.body()),
+        (StatusCode::PARTIAL_CONTENT, &blob.read(1000..70_001))
+    );
+    assert_eq!(
+        header(&part, "content-range"),
+        format!("bytes 1000-70000/{length}")
+    );
     assert_eq!(header(&part, "content-length"), "69001");
 
     let tail = ask(&client, Method::GET, &path, Some("bytes=-10")).await;
-    assert_eq!((tail.status(), tail.body()), (StatusCode::PARTIAL_CONTENT, &blob.read(length - 10..length)));
+    assert_eq!(
+        (tail.status(), tail.body()),
+        (StatusCode::PARTIAL_CONTENT, &blob.read(length - 10..length))
+    );
 
-    let beyond = ask(&client, Method::GET, &path, Some(&format!("bytes={length}-"))).await;
-    assert_eq!((beyond.status(), code(&beyond)), (StatusCode::RANGE_NOT_SATISFIABLE, "RANGE_INVALID".to_owned()));
-    assert_eq!(header(&beyond, "content-range"), format!("bytes */{length}"));
+    let beyond = ask(
+        &client,
+        Method::GET,
+        &path,
+        Some(&format!("bytes={length}-")),
+    )
+    .await;
+    assert_eq!(
+        (beyond.status(), code(&beyond)),
+        (
+            StatusCode::RANGE_NOT_SATISFIABLE,
+            "RANGE_INVALID".to_owned()
+        )
+    );
+    assert_eq!(
+        header(&beyond, "content-range"),
+        format!("bytes */{length}")
+    );
 
     let stats = settled(&registry, length + 69_001 + 10).await;
     let counted = &stats.blobs[&blob.digest()];
-    assert_eq!((counted.gets, counted.heads, counted.body_bytes), (3, 1, length + 69_001 + 10));
-    assert_eq!(counted.served[1], Served { range: 1000..70_001, sent_bytes: 69_001 });
+    assert_eq!(
+        (counted.gets, counted.heads, counted.body_bytes),
+        (3, 1, length + 69_001 + 10)
+    );
+    assert_eq!(
+        counted.served[1],
+        Served {
+            range: 1000..70_001,
+            sent_bytes: 69_001
+        }
+    );
     assert_eq!(counted.repeated_bytes(), 69_001 + 10);
     assert_eq!(counted.times_sent(&(1000..1001)), 2);
 }
@@ -128,12 +209,26 @@ async fn a_condition_on_another_version_gets_the_whole() {
     let (_registry, client, image) = registry(Options::default()).await;
     let blob = &image.layers()[0];
     let path = format!("/v2/demo/app/blobs/{}", blob.digest());
-    for (tag, status) in [(blob.digest().to_string(), StatusCode::PARTIAL_CONTENT), ("x".to_owned(), StatusCode::OK)] {
+    for (tag, status) in [
+        (blob.digest().to_string(), StatusCode::PARTIAL_CONTENT),
+        ("x".to_owned(), StatusCode::OK),
+    ] {
         let headers = HeaderMap::from_iter([
             (RANGE, HeaderValue::from_static("bytes=0-9")),
-            (http::header::IF_RANGE, HeaderValue::from_str(&format!("\"{tag}\"")).unwrap()),
+            (
+                http::header::IF_RANGE,
+                HeaderValue::from_str(&format!("\"{tag}\"")).unwrap(),
+            ),
         ]);
-        assert_eq!(client.request(Method::GET, &path, headers).await.unwrap().status(), status, "{tag}");
+        assert_eq!(
+            client
+                .request(Method::GET, &path, headers)
+                .await
+                .unwrap()
+                .status(),
+            status,
+            "{tag}"
+        );
     }
 }
 
@@ -143,17 +238,32 @@ async fn manifests_come_by_tag_and_by_digest() {
     for reference in ["latest".to_owned(), image.manifest_digest().to_string()] {
         let path = format!("/v2/demo/app/manifests/{reference}");
         let reply = ask(&client, Method::GET, &path, None).await;
-        assert_eq!((reply.status(), reply.body()), (StatusCode::OK, image.manifest()));
+        assert_eq!(
+            (reply.status(), reply.body()),
+            (StatusCode::OK, image.manifest())
+        );
         assert_eq!(header(&reply, "content-type"), crate::client::MANIFEST_TYPE);
-        assert_eq!(header(&reply, "docker-content-digest"), image.manifest_digest().to_string());
+        assert_eq!(
+            header(&reply, "docker-content-digest"),
+            image.manifest_digest().to_string()
+        );
         let head = ask(&client, Method::HEAD, &path, None).await;
-        assert_eq!(header(&head, "content-length"), image.manifest().len().to_string());
+        assert_eq!(
+            header(&head, "content-length"),
+            image.manifest().len().to_string()
+        );
         assert!(head.body().is_empty());
     }
     let tags = ask(&client, Method::GET, "/v2/demo/app/tags/list", None).await;
     assert_eq!(tags.body(), r#"{"name":"demo/app","tags":["latest"]}"#);
-    assert_eq!(ask(&client, Method::GET, "/v2/", None).await.status(), StatusCode::OK);
-    assert_eq!((registry.stats().manifests, registry.stats().blob_bytes()), (4, 0));
+    assert_eq!(
+        ask(&client, Method::GET, "/v2/", None).await.status(),
+        StatusCode::OK
+    );
+    assert_eq!(
+        (registry.stats().manifests, registry.stats().blob_bytes()),
+        (4, 0)
+    );
 }
 
 #[tokio::test]
@@ -162,18 +272,62 @@ async fn what_is_not_there_is_said_as_the_specification_does() {
     let layer = image.layers()[0].digest();
     let other = format!("sha256:{}", "0".repeat(64));
     for (method, path, status, expected) in [
-        (Method::GET, "/v2/demo/app/manifests/other".to_owned(), 404, "MANIFEST_UNKNOWN"),
-        (Method::GET, format!("/v2/demo/app/manifests/{other}"), 404, "MANIFEST_UNKNOWN"),
-        (Method::GET, "/v2/demo/app/manifests/sha256:xyz".to_owned(), 400, "DIGEST_INVALID"),
-        (Method::GET, format!("/v2/demo/app/blobs/{other}"), 404, "BLOB_UNKNOWN"),
-        (Method::GET, "/v2/demo/app/blobs/sha256:xyz".to_owned(), 400, "DIGEST_INVALID"),
-        (Method::GET, format!("/v2/other/blobs/{layer}"), 404, "NAME_UNKNOWN"),
-        (Method::GET, "/v2/demo/app/other".to_owned(), 404, "NAME_UNKNOWN"),
+        (
+            Method::GET,
+            "/v2/demo/app/manifests/other".to_owned(),
+            404,
+            "MANIFEST_UNKNOWN",
+        ),
+        (
+            Method::GET,
+            format!("/v2/demo/app/manifests/{other}"),
+            404,
+            "MANIFEST_UNKNOWN",
+        ),
+        (
+            Method::GET,
+            "/v2/demo/app/manifests/sha256:xyz".to_owned(),
+            400,
+            "DIGEST_INVALID",
+        ),
+        (
+            Method::GET,
+            format!("/v2/demo/app/blobs/{other}"),
+            404,
+            "BLOB_UNKNOWN",
+        ),
+        (
+            Method::GET,
+            "/v2/demo/app/blobs/sha256:xyz".to_owned(),
+            400,
+            "DIGEST_INVALID",
+        ),
+        (
+            Method::GET,
+            format!("/v2/other/blobs/{layer}"),
+            404,
+            "NAME_UNKNOWN",
+        ),
+        (
+            Method::GET,
+            "/v2/demo/app/other".to_owned(),
+            404,
+            "NAME_UNKNOWN",
+        ),
         (Method::GET, "/other".to_owned(), 404, "NAME_UNKNOWN"),
-        (Method::PUT, "/v2/demo/app/manifests/latest".to_owned(), 405, "UNSUPPORTED"),
+        (
+            Method::PUT,
+            "/v2/demo/app/manifests/latest".to_owned(),
+            405,
+            "UNSUPPORTED",
+        ),
     ] {
         let reply = ask(&client, method, &path, None).await;
-        assert_eq!((reply.status().as_u16(), code(&reply).as_str()), (status, expected), "{path}");
+        assert_eq!(
+            (reply.status().as_u16(), code(&reply).as_str()),
+            (status, expected),
+            "{path}"
+        );
         assert_eq!(header(&reply, "content-type"), "application/json");
     }
     assert_eq!(registry.stats().blob_bytes(), 0);
@@ -181,26 +335,51 @@ async fn what_is_not_there_is_said_as_the_specification_does() {
 
 #[tokio::test]
 async fn nothing_leaves_without_the_password() {
-    let credentials = Credentials { user: "demo".to_owned(), password: "s3cret:".to_owned() };
-    let options = Options { credentials: Some(credentials.clone()), ..Options::default() };
+    let credentials = Credentials {
+        user: "demo".to_owned(),
+        password: "s3cret:".to_owned(),
+    };
+    let options = Options {
+        credentials: Some(credentials.clone()),
+        ..Options::default()
+    };
     let (registry, client, image) = registry(options).await;
     let blob = format!("/v2/demo/app/blobs/{}", image.layers()[0].digest());
     for path in ["/v2/", "/v2/demo/app/manifests/latest", &blob] {
         let refused = ask(&client, Method::GET, path, None).await;
-        assert_eq!((refused.status(), code(&refused)), (StatusCode::UNAUTHORIZED, "UNAUTHORIZED".to_owned()));
-        assert_eq!(header(&refused, "www-authenticate"), "Basic realm=\"demo registry\"");
+        assert_eq!(
+            (refused.status(), code(&refused)),
+            (StatusCode::UNAUTHORIZED, "UNAUTHORIZED".to_owned())
+        );
+        assert_eq!(
+            header(&refused, "www-authenticate"),
+            "Basic realm=\"demo registry\""
+        );
     }
     let wrong = HeaderMap::from_iter([(AUTHORIZATION, HeaderValue::from_static("Basic ZGVtbzp4"))]);
     let refused = client.request(Method::GET, &blob, wrong).await.unwrap();
     assert_eq!(refused.status(), StatusCode::UNAUTHORIZED);
-    assert_eq!((registry.stats().unauthorized, registry.stats().blob_bytes()), (4, 0));
-    let client = Client { credentials: Some(credentials), ..client };
-    client.pull("demo/app", "latest", &Transfer::default()).await.unwrap();
+    assert_eq!(
+        (registry.stats().unauthorized, registry.stats().blob_bytes()),
+        (4, 0)
+    );
+    let client = Client {
+        credentials: Some(credentials),
+        ..client
+    };
+    client
+        .pull("demo/app", "latest", &Transfer::default())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn ranges_can_be_refused() {
-    let (_registry, client, image) = registry(Options { ranges: false, ..Options::default() }).await;
+    let (_registry, client, image) = registry(Options {
+        ranges: false,
+        ..Options::default()
+    })
+    .await;
     let path = format!("/v2/demo/app/blobs/{}", image.layers()[0].digest());
     let reply = ask(&client, Method::GET, &path, Some("bytes=10-19")).await;
     assert_eq!((reply.status(), reply.body().len()), (StatusCode::OK, 1000));
@@ -212,35 +391,61 @@ async fn a_corrupt_blob_has_its_length_and_another_hash() {
     let (registry, client, image) = registry(Options::default()).await;
     let layer = &image.layers()[1];
     registry.corrupt(layer.digest());
-    let pulled = client.pull("demo/app", "latest", &Transfer::default()).await;
+    let pulled = client
+        .pull("demo/app", "latest", &Transfer::default())
+        .await;
     let (digest, refused) = (layer.digest(), pulled.unwrap_err().to_string());
-    assert!(refused.starts_with(&format!("{digest} came with {} bytes that hash to sha256:", layer.length())));
+    assert!(refused.starts_with(&format!(
+        "{digest} came with {} bytes that hash to sha256:",
+        layer.length()
+    )));
     assert!(!refused.ends_with(&digest.to_string()));
     // Only the one byte is wrong, and ranges without it are right.
     let path = format!("/v2/demo/app/blobs/{digest}");
     let part = ask(&client, Method::GET, &path, Some("bytes=0-999")).await;
     assert_eq!(part.body(), &layer.read(0..1000));
     registry.heal(&digest);
-    client.pull("demo/app", "latest", &Transfer::default()).await.unwrap();
+    client
+        .pull("demo/app", "latest", &Transfer::default())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn a_rate_is_shared_by_all_who_read_the_blob() {
     let rate = NonZeroU64::new(1 << 20);
-    let (_registry, client, image) = registry(Options { blob_rate: rate, ..Options::default() }).await;
+    let (_registry, client, image) = registry(Options {
+        blob_rate: rate,
+        ..Options::default()
+    })
+    .await;
     let layer = &image.layers()[1];
     let path = format!("/v2/demo/app/blobs/{}", layer.digest());
     let started = Instant::now();
-    let (one, other) = tokio::join!(ask(&client, Method::GET, &path, None), ask(&client, Method::GET, &path, None));
+    let (one, other) = tokio::join!(
+        ask(&client, Method::GET, &path, None),
+        ask(&client, Method::GET, &path, None)
+    );
     let least = 2.0 * layer.length() as f64 / (1 << 20) as f64;
-    assert_eq!((one.body().len(), other.body().len()), (300 << 10, 300 << 10));
-    assert!(started.elapsed().as_secs_f64() >= least * 0.99, "{:?}", started.elapsed());
+    assert_eq!(
+        (one.body().len(), other.body().len()),
+        (300 << 10, 300 << 10)
+    );
+    assert!(
+        started.elapsed().as_secs_f64() >= least * 0.99,
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[tokio::test]
 async fn answers_can_be_delayed() {
     let delay = Duration::from_millis(80);
-    let (_registry, client, _) = registry(Options { delay, ..Options::default() }).await;
+    let (_registry, client, _) = registry(Options {
+        delay,
+        ..Options::default()
+    })
+    .await;
     let started = Instant::now();
     ask(&client, Method::GET, "/v2/", None).await;
     assert!(started.elapsed() >= delay);
@@ -249,7 +454,9 @@ async fn answers_can_be_delayed() {
 #[tokio::test]
 async fn a_client_that_hangs_up_is_charged_with_little_more_than_it_read() {
     let image = Image::new("demo/app", "latest", &[64 << 20], 1);
-    let registry = Registry::start(std::slice::from_ref(&image), Options::default()).await.unwrap();
+    let registry = Registry::start(std::slice::from_ref(&image), Options::default())
+        .await
+        .unwrap();
     let digest = image.layers()[0].digest();
     let mut stream = {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -275,21 +482,38 @@ async fn a_client_that_hangs_up_is_charged_with_little_more_than_it_read() {
     assert_eq!(registry.stats().blob_cuts(), 1);
     let sent = registry.stats().blobs[&digest].served[0].clone();
     assert_eq!(sent.range, 0..64 << 20);
-    assert!((900_000..bound).contains(&sent.sent_bytes), "{}", sent.sent_bytes);
+    assert!(
+        (900_000..bound).contains(&sent.sent_bytes),
+        "{}",
+        sent.sent_bytes
+    );
 }
 
 #[tokio::test]
 async fn a_stopped_registry_is_gone() {
     let (registry, client, _) = registry(Options::default()).await;
     registry.stop().await;
-    let refused = client.pull("demo/app", "latest", &Transfer::default()).await;
-    assert!(refused.unwrap_err().to_string().starts_with("cannot connect to "));
+    let refused = client
+        .pull("demo/app", "latest", &Transfer::default())
+        .await;
+    assert!(
+        refused
+            .unwrap_err()
+            .to_string()
+            .starts_with("cannot connect to ")
+    );
 }
 
 #[tokio::test]
 async fn an_address_in_use_is_an_error() {
     let (registry, ..) = registry(Options::default()).await;
-    let options = Options { listen: registry.address(), ..Options::default() };
+    let options = Options {
+        listen: registry.address(),
+        ..Options::default()
+    };
     let refused = Registry::start(&[], options).await.unwrap_err();
-    assert_eq!(refused.to_string(), format!("cannot listen on {}", registry.address()));
+    assert_eq!(
+        refused.to_string(),
+        format!("cannot listen on {}", registry.address())
+    );
 }

@@ -25,7 +25,11 @@ struct Claims {
 pub(super) fn make(started: Instant, life: Duration) -> String {
     let end = SystemTime::now() + life;
     let exp = end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let claims = serde_json::json!(Claims { made: started.elapsed().as_millis() as u64, exp }).to_string();
+    let claims = serde_json::json!(Claims {
+        made: started.elapsed().as_millis() as u64,
+        exp
+    })
+    .to_string();
     let token = format!("e30.{}.", URL_SAFE_NO_PAD.encode(claims));
     serde_json::json!({"token": token}).to_string()
 }
@@ -35,7 +39,12 @@ pub(super) fn is_good(given: Option<&str>, life: Duration, started: Instant) -> 
     let claims = given.and_then(|given| given.strip_prefix("Bearer ")?.split('.').nth(1));
     let claims = claims.and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
     let claims = claims.and_then(|claims| serde_json::from_slice::<Claims>(&claims).ok());
-    claims.is_some_and(|claims| started.elapsed().saturating_sub(Duration::from_millis(claims.made)) < life)
+    claims.is_some_and(|claims| {
+        started
+            .elapsed()
+            .saturating_sub(Duration::from_millis(claims.made))
+            < life
+    })
 }
 
 /// What the registry asks for.
@@ -43,7 +52,15 @@ pub(super) fn challenge<B>(shared: &Shared, request: &Request<B>) -> String {
     if shared.options.token_life.is_none() || request.uri().path() == PATH {
         return "Basic realm=\"demo registry\"".to_owned();
     }
-    let scheme = if shared.options.tls.is_some() { "https" } else { "http" };
-    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let scheme = if shared.options.tls.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    let host = request
+        .headers()
+        .get(HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or_default();
     format!("Bearer realm=\"{scheme}://{host}{PATH}\",service=\"demo registry\"")
 }

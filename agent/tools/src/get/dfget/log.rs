@@ -32,8 +32,17 @@ impl Log {
     pub(super) fn open(home: &Path, sign: &str, verbose: bool, console: bool) -> Self {
         let path = log_file(home);
         let file = LogFile::open(&path);
-        let file = file.inspect_err(|error| terminal::complain(&format!("no log in {}: {error}", path.display()))).ok();
-        Self { file: file.map(Mutex::new), sign: sign.to_owned(), verbose, console }
+        let file = file
+            .inspect_err(|error| {
+                terminal::complain(&format!("no log in {}: {error}", path.display()))
+            })
+            .ok();
+        Self {
+            file: file.map(Mutex::new),
+            sign: sign.to_owned(),
+            verbose,
+            console,
+        }
     }
 
     pub(super) fn line(&self, level: Level, message: &str) {
@@ -45,7 +54,12 @@ impl Log {
             Level::Info => "INFO",
             Level::Warn => "WARN",
         };
-        let line = format!("{} {level} sign:{} : {}", now(23), self.sign, message.replace(['\n', '\r'], " "));
+        let line = format!(
+            "{} {level} sign:{} : {}",
+            now(23),
+            self.sign,
+            message.replace(['\n', '\r'], " ")
+        );
         if let Some(file) = &self.file {
             // In one piece, since other calls write there, too. A full disk shows elsewhere.
             let _ = lock(file).write_all(format!("{line}\n").as_bytes());
@@ -59,5 +73,8 @@ impl Log {
 /// The time in UTC, as in `2026-12-21 12:00:00.000`, as far as wanted.
 pub(super) fn now(characters: usize) -> String {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
-    time.chars().take(characters).map(|c| if c == 'T' { ' ' } else { c }).collect()
+    time.chars()
+        .take(characters)
+        .map(|c| if c == 'T' { ' ' } else { c })
+        .collect()
 }

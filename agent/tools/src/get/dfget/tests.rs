@@ -5,7 +5,12 @@
 use super::*;
 
 fn read(line: &str) -> Result<Dfget, ExitCode> {
-    Dfget::read(["dfget"].into_iter().chain(line.split_whitespace()).map(OsString::from))
+    Dfget::read(
+        ["dfget"]
+            .into_iter()
+            .chain(line.split_whitespace())
+            .map(OsString::from),
+    )
 }
 
 #[test]
@@ -26,32 +31,72 @@ fn v1_s_flags_are_taken() {
         assert!(read(line).is_ok(), "{line}");
     }
     let failure = format!("{:?}", ExitCode::from(1));
-    for line in
-        ["", "-u h/f", "-u http://h/f --port 80", "-u http://h/f -p x", "-u http://h/f --speed 1", "-u http://h/f -s x"]
-    {
-        assert_eq!(read(line).map_err(|code| format!("{code:?}")).err(), Some(failure.clone()), "{line}");
+    for line in [
+        "",
+        "-u h/f",
+        "-u http://h/f --port 80",
+        "-u http://h/f -p x",
+        "-u http://h/f --speed 1",
+        "-u http://h/f -s x",
+    ] {
+        assert_eq!(
+            read(line).map_err(|code| format!("{code:?}")).err(),
+            Some(failure.clone()),
+            "{line}"
+        );
     }
-    assert_eq!(format!("{:?}", read("--help").err().unwrap()), format!("{:?}", ExitCode::SUCCESS));
+    assert_eq!(
+        format!("{:?}", read("--help").err().unwrap()),
+        format!("{:?}", ExitCode::SUCCESS)
+    );
 }
 
 #[test]
 fn flags_win_over_the_file_and_the_file_over_v1_s_defaults() {
-    let file = File { local_limit: Some(1), min_rate: None, total_limit: Some(3), work_home: Some("/file".into()) };
+    let file = File {
+        local_limit: Some(1),
+        min_rate: None,
+        total_limit: Some(3),
+        work_home: Some("/file".into()),
+    };
     let complete = |line: &str, file: File| {
         let mut call = read(&format!("-u http://h/f {line}")).unwrap();
         call.complete(file);
-        let Options { locallimit, minrate, totallimit, home, .. } = call.options;
+        let Options {
+            locallimit,
+            minrate,
+            totallimit,
+            home,
+            ..
+        } = call.options;
         (locallimit.unwrap(), minrate.unwrap(), totallimit, home)
     };
-    assert_eq!(complete("", File::default()), (20 << 20, 64 << 10, None, None));
-    assert_eq!(complete("", file.clone()), (1, 64 << 10, Some(3), Some("/file".into())));
-    assert_eq!(complete("-s 0 --minrate 5 --totallimit 6 --home /flag", file), (0, 5, Some(6), Some("/flag".into())));
+    assert_eq!(
+        complete("", File::default()),
+        (20 << 20, 64 << 10, None, None)
+    );
+    assert_eq!(
+        complete("", file.clone()),
+        (1, 64 << 10, Some(3), Some("/file".into()))
+    );
+    assert_eq!(
+        complete("-s 0 --minrate 5 --totallimit 6 --home /flag", file),
+        (0, 5, Some(6), Some("/flag".into()))
+    );
 }
 
 #[test]
 fn codes_are_v1_s() {
-    for (code, exit) in [(Code::Server, 76), (Code::Prepare, 77), (Code::User, 78), (Code::Download, 80)] {
-        assert_eq!(format!("{:?}", code.exit()), format!("{:?}", ExitCode::from(exit)));
+    for (code, exit) in [
+        (Code::Server, 76),
+        (Code::Prepare, 77),
+        (Code::User, 78),
+        (Code::Download, 80),
+    ] {
+        assert_eq!(
+            format!("{:?}", code.exit()),
+            format!("{:?}", ExitCode::from(exit))
+        );
     }
     let reasons = [
         (None, 0),
@@ -62,16 +107,32 @@ fn codes_are_v1_s() {
         (Some(Straight::Refused), 10),
         (Some(Straight::Asked), 100),
     ];
-    assert!(reasons.iter().all(|(straight, number)| reason(*straight) == *number));
-    let forbidden = Failure::Forbidden { straight: Straight::Unreached, why: String::new() };
+    assert!(
+        reasons
+            .iter()
+            .all(|(straight, number)| reason(*straight) == *number)
+    );
+    let forbidden = Failure::Forbidden {
+        straight: Straight::Unreached,
+        why: String::new(),
+    };
     assert_eq!(Failed::from(&forbidden).1, 1001);
-    let room = Failure::Output(OutputError::Room { path: String::new(), wanted: 2, free: 1 });
+    let room = Failure::Output(OutputError::Room {
+        path: String::new(),
+        wanted: 2,
+        free: 1,
+    });
     assert_eq!(Failed::from(&room).1, 1004);
 }
 
 #[test]
 fn the_program_is_known_by_its_name() {
-    for (program, known) in [("dfget", true), ("/usr/bin/dfget", true), ("darter", false), ("/dfget/darter", false)] {
+    for (program, known) in [
+        ("dfget", true),
+        ("/usr/bin/dfget", true),
+        ("darter", false),
+        ("/dfget/darter", false),
+    ] {
         assert_eq!(is_called(Some(&program.into())), known, "{program}");
     }
     assert!(!is_called(None));
@@ -83,7 +144,13 @@ fn a_log_has_v1_s_lines() {
     Log::open(home.path(), "1-2.345", false, false).line(Level::Info, "a\nb");
     Log::open(home.path(), "1-2.345", false, false).line(Level::Debug, "only with --verbose");
     let text = std::fs::read_to_string(log_file(home.path())).unwrap();
-    let pattern = regex::Regex::new(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} INFO sign:1-2\.345 : a b\n$").unwrap();
+    let pattern =
+        regex::Regex::new(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} INFO sign:1-2\.345 : a b\n$")
+            .unwrap();
     assert!(pattern.is_match(&text), "{text}");
-    assert!(regex::Regex::new(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d$").unwrap().is_match(&log::now(19)));
+    assert!(
+        regex::Regex::new(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d$")
+            .unwrap()
+            .is_match(&log::now(19))
+    );
 }

@@ -9,7 +9,9 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 /// A link could lead to any file of the caller's, and a FIFO would block the open for ever.
-const FLAGS: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
+const FLAGS: OFlags = OFlags::NOFOLLOW
+    .union(OFlags::NONBLOCK)
+    .union(OFlags::CLOEXEC);
 
 /// What has a name.
 #[derive(Debug)]
@@ -26,13 +28,19 @@ pub(super) fn look(path: &Path, access: OFlags) -> io::Result<There> {
         Ok(file) => File::from(file),
         Err(Errno::NOENT) => return Ok(There::Nothing),
         // A link, what others have closed, a folder, a socket.
-        Err(Errno::LOOP | Errno::ACCESS | Errno::PERM | Errno::ISDIR | Errno::NXIO) => return Ok(There::Foreign),
+        Err(Errno::LOOP | Errno::ACCESS | Errno::PERM | Errno::ISDIR | Errno::NXIO) => {
+            return Ok(There::Foreign);
+        }
         Err(errno) => return Err(errno.into()),
     };
     let there = file.metadata()?;
     // A second name may be that of any file of the caller's.
     let own = there.is_file() && there.nlink() <= 1 && is_us(there.uid(), path);
-    Ok(if own { There::Own(file) } else { There::Foreign })
+    Ok(if own {
+        There::Own(file)
+    } else {
+        There::Foreign
+    })
 }
 
 /// Makes a file, which nothing may stand in the way of.

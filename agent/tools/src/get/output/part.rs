@@ -62,8 +62,12 @@ impl Part {
     pub(super) fn open(target: &Target, url: &str) -> Result<(Self, Held), OutputError> {
         let url = blake3::hash(url.as_bytes()).to_hex().to_string();
         for place in 1..=PLACES_MAX {
-            let (path, state) = (beside(target, place, "part"), beside(target, place, "state"));
-            let known = own::look(&state, OFlags::RDONLY).map_err(|source| OutputError::write(&state, source))?;
+            let (path, state) = (
+                beside(target, place, "part"),
+                beside(target, place, "state"),
+            );
+            let known = own::look(&state, OFlags::RDONLY)
+                .map_err(|source| OutputError::write(&state, source))?;
             if matches!(known, There::Foreign) {
                 continue;
             }
@@ -71,7 +75,17 @@ impl Part {
                 let held = held(&file, &state, &url).unwrap_or_default();
                 // Whatever an earlier call has left is touched only by an answer.
                 let stays = file.metadata().is_ok_and(|part| part.len() > 0);
-                return Ok((Self { target: target.path().to_owned(), path, state, file, url, stays }, held));
+                return Ok((
+                    Self {
+                        target: target.path().to_owned(),
+                        path,
+                        state,
+                        file,
+                        url,
+                        stays,
+                    },
+                    held,
+                ));
             }
         }
         let first = beside(target, 1, "part");
@@ -84,14 +98,28 @@ impl Part {
         Err(OutputError::write(target.path(), source))
     }
 
-    pub(super) fn begin(&mut self, version: Option<&FileVersion>, length: Option<u64>) -> Result<(), OutputError> {
+    pub(super) fn begin(
+        &mut self,
+        version: Option<&FileVersion>,
+        length: Option<u64>,
+    ) -> Result<(), OutputError> {
         // Neither old bytes with a new state nor the reverse, whenever the machine stops.
         self.stays = false;
         let _ = fs::remove_file(&self.state);
-        self.file.set_len(0).and_then(|()| self.file.rewind()).map_err(|error| self.failed(error))?;
+        self.file
+            .set_len(0)
+            .and_then(|()| self.file.rewind())
+            .map_err(|error| self.failed(error))?;
         self.make_room(length.unwrap_or(0))?;
-        let Some(version) = version.and_then(|version| version.value().to_str().ok()) else { return Ok(()) };
-        let state = State { url: self.url.clone(), version: version.to_owned(), length, boot: boot() };
+        let Some(version) = version.and_then(|version| version.value().to_str().ok()) else {
+            return Ok(());
+        };
+        let state = State {
+            url: self.url.clone(),
+            version: version.to_owned(),
+            length,
+            boot: boot(),
+        };
         let text = serde_json::to_vec(&state).map_err(|error| self.failed(error.into()))?;
         let written = own::make(&self.state).and_then(|mut state| state.write_all(&text));
         written.map_err(|source| OutputError::write(&self.state, source))?;
@@ -100,18 +128,27 @@ impl Part {
     }
 
     pub(super) fn go_on(&mut self, position: u64) -> Result<(), OutputError> {
-        let cut = self.file.set_len(position).and_then(|()| self.file.seek(SeekFrom::Start(position)));
+        let cut = self
+            .file
+            .set_len(position)
+            .and_then(|()| self.file.seek(SeekFrom::Start(position)));
         cut.map(|_| ()).map_err(|error| self.failed(error))
     }
 
     /// Reads the first `position` bytes, and stands behind them then.
-    pub(super) fn read(&mut self, position: u64, mut each: impl FnMut(&[u8])) -> Result<(), OutputError> {
+    pub(super) fn read(
+        &mut self,
+        position: u64,
+        mut each: impl FnMut(&[u8]),
+    ) -> Result<(), OutputError> {
         let mut read = || -> io::Result<()> {
             self.file.rewind()?;
             let mut buffer = vec![0; READ_BYTES];
             let mut left = position;
             while left > 0 {
-                let part = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+                let part = buffer
+                    .len()
+                    .min(usize::try_from(left).unwrap_or(usize::MAX));
                 self.file.read_exact(&mut buffer[..part])?;
                 each(&buffer[..part]);
                 left -= part as u64;
@@ -153,7 +190,11 @@ impl Part {
         if wanted <= free {
             return Ok(());
         }
-        Err(OutputError::Room { path: self.target.display().to_string(), wanted, free })
+        Err(OutputError::Room {
+            path: self.target.display().to_string(),
+            wanted,
+            free,
+        })
     }
 
     fn failed(&self, source: io::Error) -> OutputError {
@@ -172,11 +213,18 @@ impl Drop for Part {
 
 /// The name of a file beside the target. A name that would be too long becomes a hash.
 fn beside(target: &Target, place: usize, what: &str) -> PathBuf {
-    let number = if place == 1 { String::new() } else { format!(".{place}") };
+    let number = if place == 1 {
+        String::new()
+    } else {
+        format!(".{place}")
+    };
     let suffix = format!("{number}.darter-{what}");
     let mut name = target.path().file_name().unwrap_or_default().to_owned();
     if name.len() + suffix.len() > NAME_BYTES_MAX {
-        name = blake3::hash(name.as_encoded_bytes()).to_hex().as_str().into();
+        name = blake3::hash(name.as_encoded_bytes())
+            .to_hex()
+            .as_str()
+            .into();
     }
     name.push(suffix);
     target.path().with_file_name(name)
@@ -209,25 +257,38 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
 /// Whether a file still has its name.
 fn is_at(file: &File, path: &Path) -> io::Result<bool> {
     let own = file.metadata()?;
-    Ok(fs::symlink_metadata(path).is_ok_and(|there| (there.dev(), there.ino()) == (own.dev(), own.ino())))
+    Ok(fs::symlink_metadata(path)
+        .is_ok_and(|there| (there.dev(), there.ino()) == (own.dev(), own.ino())))
 }
 
 /// What a part holds, if its state is known.
 fn held(file: &File, state: &Path, url: &str) -> Option<Held> {
     let mut text = Vec::new();
-    let There::Own(state) = own::look(state, OFlags::RDONLY).ok()? else { return None };
+    let There::Own(state) = own::look(state, OFlags::RDONLY).ok()? else {
+        return None;
+    };
     state.take(STATE_BYTES_MAX).read_to_end(&mut text).ok()?;
     let state: State = serde_json::from_slice(&text).ok()?;
     let bytes = file.metadata().ok()?.len();
     let fits = state.url == url && !state.boot.is_empty() && state.boot == boot();
     let fits = fits && bytes > 0 && state.length.is_none_or(|length| bytes <= length);
     let value = HeaderValue::try_from(state.version).ok().filter(|_| fits)?;
-    let version =
-        if value.as_bytes().starts_with(b"\"") { FileVersion::Tag(value) } else { FileVersion::Modified(value) };
-    Some(Held { bytes, length: state.length, version: Some(version) })
+    let version = if value.as_bytes().starts_with(b"\"") {
+        FileVersion::Tag(value)
+    } else {
+        FileVersion::Modified(value)
+    };
+    Some(Held {
+        bytes,
+        length: state.length,
+        version: Some(version),
+    })
 }
 
 /// What the kernel calls this start of the machine; empty if it does not say.
 fn boot() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+    fs::read_to_string("/proc/sys/kernel/random/boot_id")
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
 }

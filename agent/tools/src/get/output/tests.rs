@@ -11,8 +11,10 @@ fn tag(text: &str) -> Option<FileVersion> {
 }
 
 fn names(folder: &Path) -> Vec<String> {
-    let mut names: Vec<String> =
-        std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    let mut names: Vec<String> = std::fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect();
     names.sort();
     names
 }
@@ -28,7 +30,9 @@ async fn a_file_has_its_name_when_it_is_whole_and_right() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("new/file");
     let target = Target::new(&path).unwrap();
-    let right = Expected::digest("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad").unwrap();
+    let right =
+        Expected::digest("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad")
+            .unwrap();
     let mut sink = Sink::open(&target, "u", &[right]).unwrap();
     sink.begin(tag("\"1\""), Some(3)).await.unwrap();
     sink.write("ab".into()).await.unwrap();
@@ -36,7 +40,10 @@ async fn a_file_has_its_name_when_it_is_whole_and_right() {
     sink.write("c".into()).await.unwrap();
     assert_eq!(sink.publish().await.unwrap(), 3);
     assert_eq!(
-        (std::fs::read(&path).unwrap(), names(&folder.path().join("new"))),
+        (
+            std::fs::read(&path).unwrap(),
+            names(&folder.path().join("new"))
+        ),
         (b"abc".to_vec(), vec!["file".to_owned()])
     );
     // What stood there stays if the next one is wrong.
@@ -45,7 +52,10 @@ async fn a_file_has_its_name_when_it_is_whole_and_right() {
     sink.write("abd".into()).await.unwrap();
     assert!(matches!(sink.publish().await, Err(OutputError::Wrong(_))));
     assert_eq!(
-        (std::fs::read(&path).unwrap(), names(&folder.path().join("new"))),
+        (
+            std::fs::read(&path).unwrap(),
+            names(&folder.path().join("new"))
+        ),
         (b"abc".to_vec(), vec!["file".to_owned()])
     );
 }
@@ -78,7 +88,9 @@ async fn a_part_is_found_again_by_who_wants_the_same() {
 async fn calls_for_one_file_do_not_write_into_each_others_parts() {
     let folder = tempfile::tempdir().unwrap();
     let target = Target::new(&folder.path().join("f")).unwrap();
-    let mut sinks: Vec<Sink> = (0..3).map(|_| Sink::open(&target, "u", &[]).unwrap()).collect();
+    let mut sinks: Vec<Sink> = (0..3)
+        .map(|_| Sink::open(&target, "u", &[]).unwrap())
+        .collect();
     for (sink, text) in sinks.iter_mut().zip(["a", "bb", "ccc"]) {
         sink.begin(tag("\"1\""), None).await.unwrap();
         sink.write(text.into()).await.unwrap();
@@ -106,7 +118,10 @@ async fn what_cannot_be_gone_on_with_does_not_stay() {
     // A file that is larger than the disk is refused before it fills it.
     let mut sink = Sink::open(&target, "u", &[]).unwrap();
     sink.begin(tag("\"1\""), Some(u64::MAX)).await.unwrap();
-    assert!(matches!(sink.publish().await, Err(OutputError::Room { .. })));
+    assert!(matches!(
+        sink.publish().await,
+        Err(OutputError::Room { .. })
+    ));
     assert!(names(folder.path()).is_empty());
 }
 
@@ -118,10 +133,22 @@ async fn what_is_somebody_elses_is_neither_written_nor_believed() {
     // Puts something in the place of a file that would be gone on with.
     type Foreign<'a> = (&'a str, Box<dyn Fn(&Path) + 'a>);
     let mut cases: Vec<Foreign<'_>> = vec![
-        ("a link", Box::new(|path| std::os::unix::fs::symlink(&victim, path).unwrap())),
-        ("a link to nothing", Box::new(|path| std::os::unix::fs::symlink("nowhere", path).unwrap())),
-        ("a second name", Box::new(|path| std::fs::hard_link(&victim, path).unwrap())),
-        ("a folder", Box::new(|path| std::fs::create_dir(path).unwrap())),
+        (
+            "a link",
+            Box::new(|path| std::os::unix::fs::symlink(&victim, path).unwrap()),
+        ),
+        (
+            "a link to nothing",
+            Box::new(|path| std::os::unix::fs::symlink("nowhere", path).unwrap()),
+        ),
+        (
+            "a second name",
+            Box::new(|path| std::fs::hard_link(&victim, path).unwrap()),
+        ),
+        (
+            "a folder",
+            Box::new(|path| std::fs::create_dir(path).unwrap()),
+        ),
         ("a FIFO", Box::new(fifo)),
     ];
     if rustix::process::geteuid().is_root() {
@@ -133,7 +160,10 @@ async fn what_is_somebody_elses_is_neither_written_nor_believed() {
             }),
         ));
     }
-    for ((what, put), name) in cases.iter().flat_map(|case| [(case, "f.darter-part"), (case, "f.darter-state")]) {
+    for ((what, put), name) in cases
+        .iter()
+        .flat_map(|case| [(case, "f.darter-part"), (case, "f.darter-state")])
+    {
         let folder = tempfile::tempdir().unwrap();
         let target = Target::new(&folder.path().join("f")).unwrap();
         let mut sink = Sink::open(&target, "u", &[]).unwrap();
@@ -150,9 +180,22 @@ async fn what_is_somebody_elses_is_neither_written_nor_believed() {
         sink.begin(tag("\"1\""), Some(3)).await.unwrap();
         sink.write("xyz".into()).await.unwrap();
         sink.publish().await.unwrap();
-        assert_eq!((std::fs::read(target.path()).unwrap(), std::fs::read(&victim).unwrap()), (b"xyz".to_vec(), before));
-        assert!(path.symlink_metadata().is_ok(), "{what} as {name} is left alone");
-        assert_eq!(names(folder.path()).len(), 3, "{what} as {name}: the file and the two that were there");
+        assert_eq!(
+            (
+                std::fs::read(target.path()).unwrap(),
+                std::fs::read(&victim).unwrap()
+            ),
+            (b"xyz".to_vec(), before)
+        );
+        assert!(
+            path.symlink_metadata().is_ok(),
+            "{what} as {name} is left alone"
+        );
+        assert_eq!(
+            names(folder.path()).len(),
+            3,
+            "{what} as {name}: the file and the two that were there"
+        );
         assert!(target.path().symlink_metadata().unwrap().is_file());
     }
 }
@@ -167,11 +210,23 @@ fn where_all_names_of_parts_are_taken_the_caller_is_told() {
     let folder = tempfile::tempdir().unwrap();
     let target = Target::new(&folder.path().join("f")).unwrap();
     for place in 1..=16 {
-        let number = if place == 1 { String::new() } else { format!(".{place}") };
-        std::os::unix::fs::symlink("nowhere", folder.path().join(format!("f{number}.darter-part"))).unwrap();
+        let number = if place == 1 {
+            String::new()
+        } else {
+            format!(".{place}")
+        };
+        std::os::unix::fs::symlink(
+            "nowhere",
+            folder.path().join(format!("f{number}.darter-part")),
+        )
+        .unwrap();
     }
-    let refused = darter_common::readable::chain(&Part::open(&target, "u").map(|_| ()).unwrap_err());
-    assert!(refused.contains("f.darter-part and 15 more") && refused.contains("not yours"), "{refused}");
+    let refused =
+        darter_common::readable::chain(&Part::open(&target, "u").map(|_| ()).unwrap_err());
+    assert!(
+        refused.contains("f.darter-part and 15 more") && refused.contains("not yours"),
+        "{refused}"
+    );
 }
 
 #[test]
@@ -187,7 +242,10 @@ fn names_that_are_no_files_are_refused_at_once() {
         assert!(refused.contains(wrong), "{refused}");
     }
     std::fs::write(folder.path().join("file"), "").unwrap();
-    assert!(matches!(Target::new(&folder.path().join("file/below")), Err(OutputError::Write { .. })));
+    assert!(matches!(
+        Target::new(&folder.path().join("file/below")),
+        Err(OutputError::Write { .. })
+    ));
     // Its part has another name, or it had none.
     let long = Target::new(&folder.path().join("a".repeat(255))).unwrap();
     assert!(Part::open(&long, "u").is_ok());

@@ -3,7 +3,10 @@
 use super::*;
 
 /// A source and an agent, which answers a request for the source's file as `by_agent` says.
-async fn both(file: Arc<[u8]>, by_agent: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> (Origin, Origin, String) {
+async fn both(
+    file: Arc<[u8]>,
+    by_agent: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
+) -> (Origin, Origin, String) {
     let (origin, agent) = (source(file).await, Origin::start(by_agent).await);
     let line = format!("--agent {}", agent.address);
     (origin, agent, line)
@@ -21,18 +24,42 @@ async fn the_agent_is_told_what_the_file_is_and_gives_it() {
     .await;
     let (progress, given) = (status.url("/api/v1/tasks/t"), body.clone());
     let (origin, agent, line) = both(body.clone(), move |_| {
-        Reply::Say(reply(200, &[("etag", "\"1\""), ("darter-progress", &progress)], &given))
+        Reply::Say(reply(
+            200,
+            &[("etag", "\"1\""), ("darter-progress", &progress)],
+            &given,
+        ))
     })
     .await;
     // https as well is asked for by its whole URL: the agent has the connection, and nobody else needs one.
     let url = origin.url("/f?v=1&Sig=x").replace("http://", "https://");
-    let ran = fetch(&url, &path, &format!("{line} -f Sig&Expires -i a&b -H X-Key:k")).await;
-    assert_eq!(ran.got.unwrap(), Got { bytes: 300_000, straight: None });
+    let ran = fetch(
+        &url,
+        &path,
+        &format!("{line} -f Sig&Expires -i a&b -H X-Key:k"),
+    )
+    .await;
+    assert_eq!(
+        ran.got.unwrap(),
+        Got {
+            bytes: 300_000,
+            straight: None
+        }
+    );
     assert!(std::fs::read(&path).unwrap() == *body);
-    assert_eq!(ran.meter.received().and_then(progress::Received::share), Some(66));
+    assert_eq!(
+        ran.meter.received().and_then(progress::Received::share),
+        Some(66)
+    );
     let seen = &agent.seen()[0];
-    assert_eq!((seen.path.as_str(), seen.header("host")), (url.as_str(), Some(&*origin.address.to_string())));
-    assert_eq!(seen.header("darter-file"), Some("filter=Sig%26Expires&identifier=a%26b"));
+    assert_eq!(
+        (seen.path.as_str(), seen.header("host")),
+        (url.as_str(), Some(&*origin.address.to_string()))
+    );
+    assert_eq!(
+        seen.header("darter-file"),
+        Some("filter=Sig%26Expires&identifier=a%26b")
+    );
     assert_eq!((seen.header("x-key"), origin.connections()), (Some("k"), 0));
 }
 
@@ -46,22 +73,67 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
         whole[..whole.len() - 500_000].to_vec()
     };
     let (same, other, stalled) = (half("\"1\""), half("\"0\""), half("\"1\""));
-    type Case = (&'static str, Box<dyn Fn() -> Reply + Send + Sync>, Straight, Option<usize>);
+    type Case = (
+        &'static str,
+        Box<dyn Fn() -> Reply + Send + Sync>,
+        Straight,
+        Option<usize>,
+    );
     let cases: [Case; 5] = [
-        ("refuses", Box::new(|| Reply::Say(reply(502, &[], b"no"))), Straight::Refused, None),
-        ("is none", Box::new(|| Reply::Close(b"SSH-2.0\r\n".to_vec())), Straight::Unreached, None),
-        ("breaks off", Box::new(move || Reply::Close(same.clone())), Straight::Broken, Some(500_000)),
-        ("has another version", Box::new(move || Reply::Close(other.clone())), Straight::Broken, Some(500_000)),
-        ("stalls", Box::new(move || Reply::Hang(stalled.clone())), Straight::Broken, Some(500_000)),
+        (
+            "refuses",
+            Box::new(|| Reply::Say(reply(502, &[], b"no"))),
+            Straight::Refused,
+            None,
+        ),
+        (
+            "is none",
+            Box::new(|| Reply::Close(b"SSH-2.0\r\n".to_vec())),
+            Straight::Unreached,
+            None,
+        ),
+        (
+            "breaks off",
+            Box::new(move || Reply::Close(same.clone())),
+            Straight::Broken,
+            Some(500_000),
+        ),
+        (
+            "has another version",
+            Box::new(move || Reply::Close(other.clone())),
+            Straight::Broken,
+            Some(500_000),
+        ),
+        (
+            "stalls",
+            Box::new(move || Reply::Hang(stalled.clone())),
+            Straight::Broken,
+            Some(500_000),
+        ),
     ];
     for (what, by_agent, straight, from_byte) in cases {
         let (origin, _agent, line) = both(body.clone(), move |_| by_agent()).await;
         let started = Instant::now();
         let ran = fetch(&origin.url("/f"), &path, &line).await;
-        assert!(started.elapsed() < Duration::from_secs(15), "{what}: within seconds");
-        assert_eq!(ran.got.unwrap(), Got { bytes: 1_000_000, straight: Some(straight) }, "{what}: {:?}", ran.events);
+        assert!(
+            started.elapsed() < Duration::from_secs(15),
+            "{what}: within seconds"
+        );
+        assert_eq!(
+            ran.got.unwrap(),
+            Got {
+                bytes: 1_000_000,
+                straight: Some(straight)
+            },
+            "{what}: {:?}",
+            ran.events
+        );
         assert!(std::fs::read(&path).unwrap() == *body, "{what}");
-        assert_eq!(origin.seen().iter().map(from).collect::<Vec<_>>(), [from_byte], "{what}");
+        assert_eq!(
+            origin.seen().iter().map(from).collect::<Vec<_>>(),
+            [from_byte],
+            "{what}"
+        );
         // And the source is not asked where the caller forbids it.
         std::fs::remove_file(&path).unwrap();
         if what != "stalls" {
@@ -78,7 +150,10 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
 async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
-    let own = [("content-type", "text/plain; charset=utf-8"), ("x-content-type-options", "nosniff")];
+    let own = [
+        ("content-type", "text/plain; charset=utf-8"),
+        ("x-content-type-options", "nosniff"),
+    ];
     type Case<'a> = (u16, &'a [(&'a str, &'a str)], &'a [u8], usize);
     let cases: [Case<'_>; 6] = [
         (401, &[("www-authenticate", "Basic")], b"who?", 0),
@@ -92,16 +167,46 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
     for (status, headers, said, asked) in cases {
         let answer = reply(status, headers, said);
         let (origin, agent, line) = both(file(3), move |_| Reply::Say(answer.clone())).await;
-        let ran = fetch(&origin.url("/f"), &path, &format!("{line} -H Authorization:Basic")).await;
-        assert_eq!((agent.seen().len(), origin.seen().len()), (1, asked), "{status}: {:?}", ran.got);
+        let ran = fetch(
+            &origin.url("/f"),
+            &path,
+            &format!("{line} -H Authorization:Basic"),
+        )
+        .await;
+        assert_eq!(
+            (agent.seen().len(), origin.seen().len()),
+            (1, asked),
+            "{status}: {:?}",
+            ran.got
+        );
         if asked == 0 {
-            let Err(error @ Failure::Source { straight: Straight::Refused, .. }) = ran.got else { panic!("{status}") };
-            assert!(error.to_string().starts_with(&format!("127.0.0.1 answered {status}")), "{error}");
+            let Err(
+                error @ Failure::Source {
+                    straight: Straight::Refused,
+                    ..
+                },
+            ) = ran.got
+            else {
+                panic!("{status}")
+            };
+            assert!(
+                error
+                    .to_string()
+                    .starts_with(&format!("127.0.0.1 answered {status}")),
+                "{error}"
+            );
         }
     }
     // Azure's signatures hold for the caller's request alone, and the agent asks for ranges of its own.
     let (origin, _agent, line) = both(file(3), |_| Reply::Say(reply(403, &[], b""))).await;
-    fetch(&origin.url("/f"), &path, &format!("{line} -H Authorization:SharedKey")).await.got.unwrap();
+    fetch(
+        &origin.url("/f"),
+        &path,
+        &format!("{line} -H Authorization:SharedKey"),
+    )
+    .await
+    .got
+    .unwrap();
     assert_eq!(origin.seen().len(), 1);
 }
 
@@ -109,9 +214,21 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
 async fn wrong_bytes_of_the_agent_are_not_the_last_word() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
-    let (origin, _agent, line) = both(b"abc"[..].into(), |_| Reply::Say(reply(200, &[], b"abd"))).await;
-    let ran = fetch(&origin.url("/f"), &path, &format!("{line} -m 900150983cd24fb0d6963f7d28e17f72")).await;
-    assert_eq!(ran.got.unwrap(), Got { bytes: 3, straight: Some(Straight::Wrong) });
+    let (origin, _agent, line) =
+        both(b"abc"[..].into(), |_| Reply::Say(reply(200, &[], b"abd"))).await;
+    let ran = fetch(
+        &origin.url("/f"),
+        &path,
+        &format!("{line} -m 900150983cd24fb0d6963f7d28e17f72"),
+    )
+    .await;
+    assert_eq!(
+        ran.got.unwrap(),
+        Got {
+            bytes: 3,
+            straight: Some(Straight::Wrong)
+        }
+    );
     assert_eq!(std::fs::read(&path).unwrap(), b"abc");
 }
 
@@ -127,17 +244,35 @@ async fn an_agent_below_the_least_rate_is_left() {
     .await;
     let ran = fetch(&origin.url("/f"), &path, &format!("{line} --minrate 64K")).await;
     assert_eq!(ran.got.unwrap().straight, Some(Straight::Broken));
-    assert!(ran.events.iter().any(|event| event.contains("slower than --minrate")), "{:?}", ran.events);
+    assert!(
+        ran.events
+            .iter()
+            .any(|event| event.contains("slower than --minrate")),
+        "{:?}",
+        ran.events
+    );
 }
 
 #[tokio::test]
 async fn a_file_takes_as_long_as_its_limit_says() {
     let folder = tempfile::tempdir().unwrap();
     let origin = source(file(2 << 20)).await;
-    for limit in ["-s 2M", &format!("--totallimit 2M --home {}", folder.path().join("home").display())] {
+    for limit in [
+        "-s 2M",
+        &format!(
+            "--totallimit 2M --home {}",
+            folder.path().join("home").display()
+        ),
+    ] {
         let started = Instant::now();
-        fetch(&origin.url("/f"), &folder.path().join("f"), limit).await.got.unwrap();
+        fetch(&origin.url("/f"), &folder.path().join("f"), limit)
+            .await
+            .got
+            .unwrap();
         let took = started.elapsed().as_secs_f64();
-        assert!((0.9..10.0).contains(&took), "{limit}: {took} s for one second's bytes");
+        assert!(
+            (0.9..10.0).contains(&took),
+            "{limit}: {took} s for one second's bytes"
+        );
     }
 }

@@ -8,8 +8,8 @@ use super::*;
 use crate::home::Home;
 use crate::tuning::Tuning;
 use darter_tracker::{
-    Added, Digest, Geometry, Lease, LeaseState, PieceSize, PullPieceRequest, PullPieceResponse, RegisterRequest,
-    ReportPieceRequest, TaskId,
+    Added, Digest, Geometry, Lease, LeaseState, PieceSize, PullPieceRequest, PullPieceResponse,
+    RegisterRequest, ReportPieceRequest, TaskId,
 };
 
 fn node(byte: u8) -> NodeId {
@@ -28,7 +28,11 @@ fn geometry() -> Geometry {
 /// Two homes, the first before the second in rank.
 fn homes() -> [Home; 2] {
     let (one, other) = (node(250), node(251));
-    let ranked = if rendezvous::before(&task(), one, other) { [one, other] } else { [other, one] };
+    let ranked = if rendezvous::before(&task(), one, other) {
+        [one, other]
+    } else {
+        [other, one]
+    };
     ranked.map(|node| {
         let mut home = Home::new(node, 1);
         home.set_cluster_size(100);
@@ -37,7 +41,13 @@ fn homes() -> [Home; 2] {
 }
 
 fn register(home: &mut Home, byte: u8, now: Instant) -> Vec<NodeId> {
-    home.register(node(byte), RegisterRequest::new(task(), Some(geometry()), None), now).unwrap().neighbours
+    home.register(
+        node(byte),
+        RegisterRequest::new(task(), Some(geometry()), None),
+        now,
+    )
+    .unwrap()
+    .neighbours
 }
 
 fn pull(home: &mut Home, byte: u8, now: Instant) -> Option<Lease> {
@@ -56,9 +66,20 @@ fn pull(home: &mut Home, byte: u8, now: Instant) -> Option<Lease> {
     }
 }
 
-fn report(home: &mut Home, byte: u8, lease: Lease, pieces: Vec<PieceRange>, now: Instant) -> LeaseState {
-    let request =
-        ReportPieceRequest { task: task(), lease: Some(lease.id), pieces, release: false, pause: Added::default() };
+fn report(
+    home: &mut Home,
+    byte: u8,
+    lease: Lease,
+    pieces: Vec<PieceRange>,
+    now: Instant,
+) -> LeaseState {
+    let request = ReportPieceRequest {
+        task: task(),
+        lease: Some(lease.id),
+        pieces,
+        release: false,
+        pause: Added::default(),
+    };
     home.report_piece(node(byte), &request, now).unwrap().lease
 }
 
@@ -73,7 +94,14 @@ fn exchange([from, to]: [&mut Home; 2], now: Instant) {
 }
 
 fn news(held: Bitmap, lent: Vec<PieceRange>, members: Vec<NodeId>) -> HomeNews {
-    HomeNews { task: task(), geometry: geometry(), held, lent, members, others: Vec::new() }
+    HomeNews {
+        task: task(),
+        geometry: geometry(),
+        held,
+        lent,
+        members,
+        others: Vec::new(),
+    }
 }
 
 #[test]
@@ -86,8 +114,14 @@ fn two_homes_that_know_of_each_other_have_each_piece_fetched_once() {
     let (mut fetched, mut twice) = (Bitmap::new(256), 0usize);
     let mut fetch = |home: &mut Home, members: std::ops::Range<u8>, now| {
         for byte in members {
-            let Some(lease) = pull(home, byte, now) else { continue };
-            twice += lease.pieces.iter().filter(|piece| !fetched.insert(*piece)).count();
+            let Some(lease) = pull(home, byte, now) else {
+                continue;
+            };
+            twice += lease
+                .pieces
+                .iter()
+                .filter(|piece| !fetched.insert(*piece))
+                .count();
             report(home, byte, lease, vec![lease.pieces], now);
         }
     };
@@ -107,15 +141,31 @@ fn what_both_have_lent_is_left_to_the_first_in_rank() {
     let ([mut first, mut second], now) = (homes(), Instant::now());
     register(&mut first, 1, now);
     register(&mut second, 101, now);
-    let (kept, lost) = (pull(&mut first, 1, now).unwrap(), pull(&mut second, 101, now).unwrap());
+    let (kept, lost) = (
+        pull(&mut first, 1, now).unwrap(),
+        pull(&mut second, 101, now).unwrap(),
+    );
     assert_eq!(kept.pieces, lost.pieces, "neither knew");
     exchange([&mut first, &mut second], now);
-    assert_eq!(report(&mut first, 1, kept, Vec::new(), now), LeaseState::Held);
-    assert_eq!(report(&mut second, 101, lost, Vec::new(), now), LeaseState::Over);
-    assert_eq!(pull(&mut second, 101, now), None, "its members may know the first as well, and come back to it");
+    assert_eq!(
+        report(&mut first, 1, kept, Vec::new(), now),
+        LeaseState::Held
+    );
+    assert_eq!(
+        report(&mut second, 101, lost, Vec::new(), now),
+        LeaseState::Over
+    );
+    assert_eq!(
+        pull(&mut second, 101, now),
+        None,
+        "its members may know the first as well, and come back to it"
+    );
     exchange([&mut first, &mut second], now + times::GONE / 2);
     let next = pull(&mut second, 101, now + times::GONE).unwrap().pieces;
-    assert!(!next.iter().any(|piece| kept.pieces.contains(piece)), "{next:?}");
+    assert!(
+        !next.iter().any(|piece| kept.pieces.contains(piece)),
+        "{next:?}"
+    );
 }
 
 #[test]
@@ -124,7 +174,9 @@ fn homes_that_somebody_makes_up_do_not_keep_this_one_from_lending() {
     register(&mut home, 1, start);
     let nothing = || news(Bitmap::new(256), Vec::new(), Vec::new());
     let me = home.me();
-    let made_up = (0..=200).map(node).filter(|node| rendezvous::before(&task(), *node, me));
+    let made_up = (0..=200)
+        .map(node)
+        .filter(|node| rendezvous::before(&task(), *node, me));
     let lent: Vec<bool> = (0u32..3)
         .zip(made_up)
         .map(|(number, node)| {
@@ -145,8 +197,15 @@ fn a_word_puts_off_a_lease_once_and_only_while_something_comes_from_who_gave_it(
     };
     register(&mut home, 1, start);
     tell(&mut home, start);
-    assert_eq!(pull(&mut home, 1, start), None, "another home says that all is there");
-    assert!(pull(&mut home, 1, start + times::GONE).is_some(), "it says nothing more");
+    assert_eq!(
+        pull(&mut home, 1, start),
+        None,
+        "another home says that all is there"
+    );
+    assert!(
+        pull(&mut home, 1, start + times::GONE).is_some(),
+        "it says nothing more"
+    );
     let ([mut home, _], mut now) = (homes(), start);
     register(&mut home, 1, now);
     while now < start + times::STALE {
@@ -155,7 +214,10 @@ fn a_word_puts_off_a_lease_once_and_only_while_something_comes_from_who_gave_it(
         now += times::GONE / 2;
     }
     tell(&mut home, now);
-    assert!(pull(&mut home, 1, now).is_some(), "it does not come, whatever it says");
+    assert!(
+        pull(&mut home, 1, now).is_some(),
+        "it does not come, whatever it says"
+    );
 }
 
 #[test]
@@ -164,7 +226,10 @@ fn those_in_rank_are_told_at_once_and_ever_more_rarely() {
     let rank = |_: &TaskId| (1..=20).map(|byte| node(100 + byte)).collect();
     assert!(home.poll_news(start, rank).is_empty(), "nobody comes to it");
     register(&mut home, 1, start);
-    assert_eq!(home.poll_news(start, rank).len(), Tuning::DEFAULT.homes_told);
+    assert_eq!(
+        home.poll_news(start, rank).len(),
+        Tuning::DEFAULT.homes_told
+    );
     let mut told = 0;
     for step in 1..400u32 {
         let now = start + Duration::from_millis(10) * step;
@@ -188,11 +253,20 @@ fn members_meet_across_and_made_up_ones_are_in_nobodys_place() {
     }
     let alone = register(&mut home, 1, now).len();
     for rival in [other.me(), node(252), node(253), node(254)] {
-        let names = (0..200).map(|number| NodeId::from_bytes([number; 16])).filter(|name| name.as_bytes()[0] > 60);
-        home.handle_news(rival, news(Bitmap::new(256), Vec::new(), names.collect()), now);
+        let names = (0..200)
+            .map(|number| NodeId::from_bytes([number; 16]))
+            .filter(|name| name.as_bytes()[0] > 60);
+        home.handle_news(
+            rival,
+            news(Bitmap::new(256), Vec::new(), names.collect()),
+            now,
+        );
     }
     let neighbours = register(&mut home, 1, now);
-    let strangers = neighbours.iter().filter(|node| node.as_bytes()[0] > 60).count();
+    let strangers = neighbours
+        .iter()
+        .filter(|node| node.as_bytes()[0] > 60)
+        .count();
     assert!((FOREIGN..=FOREIGN_MAX).contains(&strangers), "{strangers}");
     assert_eq!(neighbours.len() - strangers, alone);
 }
@@ -203,11 +277,42 @@ fn a_home_without_the_task_or_with_another_cut_has_nothing_to_tell() {
     let told = news(Bitmap::new(256), Vec::new(), Vec::new());
     assert_eq!(second.compare(first.me(), told.clone(), now), None);
     register(&mut second, 1, now);
-    assert!(second.compare(first.me(), told.clone(), now).is_some_and(|answer| answer.members == [node(1)]));
+    assert!(
+        second
+            .compare(first.me(), told.clone(), now)
+            .is_some_and(|answer| answer.members == [node(1)])
+    );
     let other = Geometry::new(64 << 20, PieceSize::new(512 << 10).unwrap()).unwrap();
-    assert_eq!(second.compare(first.me(), HomeNews { geometry: other, ..told.clone() }, now), None);
-    let endless = vec![PieceRange { first: PieceIndex(3), count: u32::MAX }; 9];
-    assert!(second.compare(first.me(), HomeNews { lent: endless, ..told }, now).is_some());
+    assert_eq!(
+        second.compare(
+            first.me(),
+            HomeNews {
+                geometry: other,
+                ..told.clone()
+            },
+            now
+        ),
+        None
+    );
+    let endless = vec![
+        PieceRange {
+            first: PieceIndex(3),
+            count: u32::MAX
+        };
+        9
+    ];
+    assert!(
+        second
+            .compare(
+                first.me(),
+                HomeNews {
+                    lent: endless,
+                    ..told
+                },
+                now
+            )
+            .is_some()
+    );
     assert!(first.poll_news(now, |_| vec![second.me()]).is_empty());
 }
 
@@ -224,9 +329,21 @@ fn homes_that_cannot_tell_each_other_hear_of_each_other_from_a_third() {
     exchange([&mut second, &mut third], now);
     exchange([&mut second, &mut third], now + times::GONE / 2);
     let next = pull(&mut second, 101, now + times::GONE).unwrap().pieces;
-    assert!(!next.iter().any(|piece| lent.pieces.contains(piece)), "{next:?}");
-    let again = second.compare(third.me(), news(Bitmap::new(256), Vec::new(), Vec::new()), now).unwrap();
-    assert!(again.others.is_empty(), "what a third has told is not passed on: {again:?}");
+    assert!(
+        !next.iter().any(|piece| lent.pieces.contains(piece)),
+        "{next:?}"
+    );
+    let again = second
+        .compare(
+            third.me(),
+            news(Bitmap::new(256), Vec::new(), Vec::new()),
+            now,
+        )
+        .unwrap();
+    assert!(
+        again.others.is_empty(),
+        "what a third has told is not passed on: {again:?}"
+    );
 }
 
 /// A member that takes one home for silent brings its run to the next, and the first still counts on him.
@@ -240,12 +357,26 @@ fn what_a_member_has_brought_along_is_not_taken_from_him_for_the_sake_of_the_hom
     let adopted = second.register(node(1), request, now).unwrap().leases;
     assert_eq!(adopted[0].pieces, lease.pieces);
     exchange([&mut first, &mut second], now);
-    let piece = |at: u32| vec![PieceRange { first: PieceIndex(lease.pieces.first.0 + at), count: 1 }];
-    assert_eq!(report(&mut second, 1, adopted[0], piece(0), now), LeaseState::Held);
+    let piece = |at: u32| {
+        vec![PieceRange {
+            first: PieceIndex(lease.pieces.first.0 + at),
+            count: 1,
+        }]
+    };
+    assert_eq!(
+        report(&mut second, 1, adopted[0], piece(0), now),
+        LeaseState::Held
+    );
     // The first has heard that somebody has all of it.
     let mut have = Bitmap::new(geometry().pieces());
-    lease.pieces.iter().for_each(|piece| assert!(have.insert(piece)));
+    lease
+        .pieces
+        .iter()
+        .for_each(|piece| assert!(have.insert(piece)));
     let told = second.compare(first.me(), news(have, Vec::new(), Vec::new()), now);
     assert!(told.is_some());
-    assert_eq!(report(&mut second, 1, adopted[0], piece(1), now), LeaseState::Over);
+    assert_eq!(
+        report(&mut second, 1, adopted[0], piece(1), now),
+        LeaseState::Over
+    );
 }

@@ -21,10 +21,14 @@ impl Net {
                 self.nodes[node].core.handle_timeout(now);
             }
             Event::Pulse => self.pulse(node),
-            Event::Said(from, message) if self.reaches(from, node) => self.said(node, from, message),
+            Event::Said(from, message) if self.reaches(from, node) => {
+                self.said(node, from, message)
+            }
             Event::Unanswered(by, number) => {
                 let by = self.nodes[by].id;
-                self.nodes[node].core.handle_unanswered(by, &id, number, now);
+                self.nodes[node]
+                    .core
+                    .handle_unanswered(by, &id, number, now);
             }
             Event::SessionEnds(peer) if !self.reaches(node, peer) => {
                 let peer = self.nodes[peer].id;
@@ -35,16 +39,22 @@ impl Net {
                 self.nodes[node].core.handle_have(from, &id, &pieces, now);
             }
             Event::OriginBusy(run, left) => {
-                self.tell(node, |task| task.handle_origin_failed(run, OriginFailure::Busy(left), now));
+                self.tell(node, |task| {
+                    task.handle_origin_failed(run, OriginFailure::Busy(left), now)
+                });
             }
             Event::OriginWhole(run) => {
-                self.tell(node, |task| task.handle_origin_failed(run, OriginFailure::WholeOnly, now));
+                self.tell(node, |task| {
+                    task.handle_origin_failed(run, OriginFailure::WholeOnly, now)
+                });
             }
             Event::OriginWorks(run) if self.works_until.is_some_and(|until| now < until) => {
                 self.tell(node, |task| task.handle_origin_works(run, now));
                 self.push(times::PULSE, node, Event::OriginWorks(run));
             }
-            Event::OriginPiece(run, piece) => self.tell(node, |task| task.handle_origin_piece(run, piece, now)),
+            Event::OriginPiece(run, piece) => {
+                self.tell(node, |task| task.handle_origin_piece(run, piece, now))
+            }
             Event::Lapse(ticket) => self.nodes[node].core.handle_lapsed(ticket, now),
             Event::Left(ticket) => self.nodes[node].core.handle_given(ticket, TRANSFER, now),
             Event::Came(peer, piece) if self.reaches(peer, node) => {
@@ -79,16 +89,28 @@ impl Net {
         if self.nodes[node].absent {
             return;
         }
-        let (ranked, have, seed) = (self.ranked(node), self.nodes[node].kept.clone(), self.rng.random());
-        self.nodes[node].core.begin((self.id, self.geometry), have, ranked, seed, self.now);
+        let (ranked, have, seed) = (
+            self.ranked(node),
+            self.nodes[node].kept.clone(),
+            self.rng.random(),
+        );
+        self.nodes[node]
+            .core
+            .begin((self.id, self.geometry), have, ranked, seed, self.now);
         self.nodes[node].read_at = self.now;
         self.push(times::PULSE, node, Event::Pulse);
     }
 
     fn pulse(&mut self, node: usize) {
-        let alive = |other: &usize| self.reaches(node, *other) && self.nodes[*other].frozen.is_none();
-        let alive: BTreeSet<NodeId> = (0..self.nodes.len()).filter(alive).map(|other| self.nodes[other].id).collect();
-        self.nodes[node].core.handle_pulse(|peer| alive.contains(&peer), self.now);
+        let alive =
+            |other: &usize| self.reaches(node, *other) && self.nodes[*other].frozen.is_none();
+        let alive: BTreeSet<NodeId> = (0..self.nodes.len())
+            .filter(alive)
+            .map(|other| self.nodes[other].id)
+            .collect();
+        self.nodes[node]
+            .core
+            .handle_pulse(|peer| alive.contains(&peer), self.now);
         self.compare_homes(node);
         self.push(times::PULSE, node, Event::Pulse);
     }
@@ -96,7 +118,9 @@ impl Net {
     fn compare_homes(&mut self, node: usize) {
         let (mut others, me) = (self.ranked(node), self.nodes[node].id);
         others.retain(|other| *other != me);
-        self.nodes[node].core.compare_homes(|_| others.clone(), self.now);
+        self.nodes[node]
+            .core
+            .compare_homes(|_| others.clone(), self.now);
     }
 
     fn said(&mut self, node: usize, from: usize, message: Message) {
@@ -105,7 +129,9 @@ impl Net {
             self.learn(node);
         }
         let from = self.nodes[from].id;
-        self.nodes[node].core.handle_message(from, self.id, message, self.now);
+        self.nodes[node]
+            .core
+            .handle_message(from, self.id, message, self.now);
         if called {
             self.compare_homes(node);
         }
@@ -116,17 +142,36 @@ impl Net {
         let known = |other: &usize| self.nodes[*other].alive && self.reaches(node, *other);
         let everybody: Vec<usize> = (0..self.nodes.len()).filter(known).collect();
         let done = |other: &usize| self.nodes[*other].done_at.is_some();
-        let registered = |other: &usize| self.task(*other).is_some_and(|task| task.registered_home().is_some());
-        let whole = everybody.iter().filter(|other| done(other)).take(ADVERTISERS).chain(&self.believed);
-        let getting = everybody.iter().filter(|other| registered(other) && !done(other)).take(ADVERTISERS);
-        let known = whole.map(|other| (other, QUARTERS_ALL)).chain(getting.map(|other| (other, 1)));
-        let known: Vec<_> = known.map(|(other, quarters)| (self.nodes[*other].id, quarters, self.geometry)).collect();
+        let registered = |other: &usize| {
+            self.task(*other)
+                .is_some_and(|task| task.registered_home().is_some())
+        };
+        let whole = everybody
+            .iter()
+            .filter(|other| done(other))
+            .take(ADVERTISERS)
+            .chain(&self.believed);
+        let getting = everybody
+            .iter()
+            .filter(|other| registered(other) && !done(other))
+            .take(ADVERTISERS);
+        let known = whole
+            .map(|other| (other, QUARTERS_ALL))
+            .chain(getting.map(|other| (other, 1)));
+        let known: Vec<_> = known
+            .map(|(other, quarters)| (self.nodes[*other].id, quarters, self.geometry))
+            .collect();
         self.nodes[node].core.home().teach(self.id, known, self.now);
     }
 
     fn reconsider_homes(&mut self, node: usize) {
         let (ranked, members) = (self.ranked(node), self.ranked(node));
-        self.nodes[node].core.handle_members(&self.id, ranked, |home| members.contains(&home), self.now);
+        self.nodes[node].core.handle_members(
+            &self.id,
+            ranked,
+            |home| members.contains(&home),
+            self.now,
+        );
     }
 
     /// Lets a node's client read on, and does what the node wants.
@@ -136,25 +181,33 @@ impl Net {
             self.carry_out(node, output);
         }
         // Only the last alarm set counts; earlier ones ring in vain.
-        let Some(wake) = self.nodes[node].core.wake().map(|wake| wake.max(self.now)) else { return };
+        let Some(wake) = self.nodes[node].core.wake().map(|wake| wake.max(self.now)) else {
+            return;
+        };
         if std::mem::replace(&mut self.nodes[node].wake, wake) != wake {
             self.push(wake - self.now, node, Event::Wake);
         }
     }
 
     fn read(&mut self, node: usize) {
-        let (now, Some(have)) = (self.now, self.task(node).map(Task::have)) else { return };
+        let (now, Some(have)) = (self.now, self.task(node).map(Task::have)) else {
+            return;
+        };
         let (next, complete) = (have.prefix(), have.is_full());
         let this = &mut self.nodes[node];
         if this.reader.replace(next) == Some(next) {
             return;
         }
-        this.stall = this.stall.max(now - std::mem::replace(&mut this.read_at, now));
+        this.stall = this
+            .stall
+            .max(now - std::mem::replace(&mut this.read_at, now));
         if complete {
             this.done_at.get_or_insert(now - self.start);
             self.tell(node, |task| task.handle_reader_gone(READER, now));
         } else {
-            self.tell(node, |task| task.handle_reader(READER, PieceIndex(next), now));
+            self.tell(node, |task| {
+                task.handle_reader(READER, PieceIndex(next), now)
+            });
         }
     }
 
@@ -165,7 +218,9 @@ impl Net {
             self.asked_in_rest.clear();
             return true;
         }
-        let Some(until) = self.rest_until.filter(|until| self.now < *until) else { return false };
+        let Some(until) = self.rest_until.filter(|until| self.now < *until) else {
+            return false;
+        };
         self.asked_in_rest.push(until - self.now);
         true
     }
@@ -176,12 +231,18 @@ impl Net {
             Output::Have { peers, pieces, .. } => {
                 for peer in peers {
                     if !(self.loses_news && self.rng.random::<bool>()) {
-                        self.push(self.wire, self.index(peer), Event::Have(node, pieces.clone()));
+                        self.push(
+                            self.wire,
+                            self.index(peer),
+                            Event::Have(node, pieces.clone()),
+                        );
                     }
                 }
             }
             Output::Registry(_, action) => self.ask_registry(node, action),
-            Output::Serve { ticket, to, piece, .. } => {
+            Output::Serve {
+                ticket, to, piece, ..
+            } => {
                 self.nodes[node].gave += 1;
                 if self.nodes[node].bad != Some(Bad::Idles) {
                     self.push(TRANSFER, self.index(to), Event::Came(node, piece));
@@ -197,12 +258,18 @@ impl Net {
         if let Message::Call(_, call) = &mut message
             && let Call::PullPiece(request) = &mut **call
             && request.can_fetch
-            && self.refuses_from.is_some_and(|end| self.now + WARNING >= end)
+            && self
+                .refuses_from
+                .is_some_and(|end| self.now + WARNING >= end)
         {
             Mark::Last.put(&mut request.lacking);
         }
         if let Some(number) = message.awaited() {
-            let fails = if matches!(message, Message::Offer(..)) { CONNECT_FAILS } else { CALL_FAILS };
+            let fails = if matches!(message, Message::Offer(..)) {
+                CONNECT_FAILS
+            } else {
+                CALL_FAILS
+            };
             self.push(fails, node, Event::Unanswered(to, number));
         }
         if let Message::Turn(ticket, _) = message {
@@ -214,14 +281,19 @@ impl Net {
     fn ask_registry(&mut self, node: usize, action: Action) {
         let (now, answered) = (self.now, self.wire * 2);
         match action {
-            Action::Fetch { run, pieces } if self.whole_only && pieces.count < self.geometry.pieces() => {
+            Action::Fetch { run, pieces }
+                if self.whole_only && pieces.count < self.geometry.pieces() =>
+            {
                 self.vain += 1;
                 self.push(answered, node, Event::OriginWhole(run));
             }
             Action::Fetch { run, .. }
-                if self.registry_refuses.contains(&node) || self.refuses_from.is_some_and(|end| now >= end) =>
+                if self.registry_refuses.contains(&node)
+                    || self.refuses_from.is_some_and(|end| now >= end) =>
             {
-                self.tell(node, |task| task.handle_origin_failed(run, OriginFailure::Refused, now));
+                self.tell(node, |task| {
+                    task.handle_origin_failed(run, OriginFailure::Refused, now)
+                });
             }
             Action::Fetch { run, .. } if self.rests() => {
                 let left = self.rest_until.map_or(Duration::ZERO, |until| until - now);
@@ -242,7 +314,10 @@ impl Net {
                 {
                     let (at, piece) = ((*free).max(now) + ORIGIN, pieces.first);
                     *free = at;
-                    *pieces = PieceRange { first: PieceIndex(piece.0 + 1), count: pieces.count - 1 };
+                    *pieces = PieceRange {
+                        first: PieceIndex(piece.0 + 1),
+                        count: pieces.count - 1,
+                    };
                     self.registry[piece.0 as usize] += 1;
                     self.push(at - now, node, Event::OriginPiece(run, piece));
                 }

@@ -36,29 +36,51 @@ fn told(version: Option<Version>, text: Option<&str>) -> (String, Option<PathBuf
 #[test]
 fn a_default_file_is_good_or_one_line_makes_it_so() {
     let line = |at: usize| {
-        format!("write config_path = \"{CERTS}\" in line {at} of {CONFIG}, then systemctl restart containerd")
+        format!(
+            "write config_path = \"{CERTS}\" in line {at} of {CONFIG}, then systemctl restart containerd"
+        )
     };
     for version in [(1, 6, 20), (1, 7, 36)] {
         let (effect, one) = told(Some(version), Some(V1));
-        assert!(effect.contains("does not read these files yet") && effect.contains(&line(11)), "{effect}");
+        assert!(
+            effect.contains("does not read these files yet") && effect.contains(&line(11)),
+            "{effect}"
+        );
         assert_eq!(one, None);
     }
     for version in [(2, 0, 14), (2, 1, 9), (2, 2, 1)] {
-        assert!(told(Some(version), Some(V2)).0.contains(&line(8)), "{version:?}");
+        assert!(
+            told(Some(version), Some(V2)).0.contains(&line(8)),
+            "{version:?}"
+        );
     }
     // A file of an earlier version, or none, with a containerd that looks unasked.
-    for (version, text) in
-        [((2, 2, 1), Some(V1)), ((2, 2, 2), Some(V2)), ((2, 4, 3), Some(V1)), ((2, 4, 3), None), ((2, 2, 0), None)]
-    {
-        assert_eq!(told(Some(version), text), (String::new(), Some(UNASKED.into())), "{version:?}");
+    for (version, text) in [
+        ((2, 2, 1), Some(V1)),
+        ((2, 2, 2), Some(V2)),
+        ((2, 4, 3), Some(V1)),
+        ((2, 4, 3), None),
+        ((2, 2, 0), None),
+    ] {
+        assert_eq!(
+            told(Some(version), text),
+            (String::new(), Some(UNASKED.into())),
+            "{version:?}"
+        );
     }
     // Its own.
     let own = V2.replace("''", &format!("'{UNASKED}'"));
-    assert_eq!(told(Some((2, 3, 0)), Some(&own)), (String::new(), Some(UNASKED.into())));
+    assert_eq!(
+        told(Some((2, 3, 0)), Some(&own)),
+        (String::new(), Some(UNASKED.into()))
+    );
     assert_eq!(told(Some((2, 0, 0)), Some(&own)), (String::new(), None));
     // Another host's version is not known.
     let (effect, one) = told(None, Some(V1));
-    assert!(effect.starts_with("if containerd is older than version 2.2"), "{effect}");
+    assert!(
+        effect.starts_with("if containerd is older than version 2.2"),
+        "{effect}"
+    );
     assert_eq!(one, Some(UNASKED.into()));
 }
 
@@ -69,20 +91,48 @@ fn what_is_said_leaves_a_file_that_holds() {
     for (text, said) in [
         (V1.to_owned(), "in line 11 of"),
         (V2.to_owned(), "in line 8 of"),
-        (format!("version = 2\n{cri}.registry]\n# none\n"), "below line 2 of"),
-        (format!("version = 2\n{cri}.registry.headers]\na = ['b']"), "at the end of"),
-        (format!("version = 2\n{cri}]\nsandbox_image = 'pause'\n"), "at the end of"),
-        ("version = 3\n".to_owned(), "[plugins.\"io.containerd.cri.v1.images\".registry]"),
-        ("disabled_plugins = []\n".to_owned(), "[plugins.\"cri\".registry]"),
-        ("version = 2\nplugins.'io.containerd.grpc.v1.cri'.registry = {config_path = ''}\n".to_owned(), "in line 2 of"),
+        (
+            format!("version = 2\n{cri}.registry]\n# none\n"),
+            "below line 2 of",
+        ),
+        (
+            format!("version = 2\n{cri}.registry.headers]\na = ['b']"),
+            "at the end of",
+        ),
+        (
+            format!("version = 2\n{cri}]\nsandbox_image = 'pause'\n"),
+            "at the end of",
+        ),
+        (
+            "version = 3\n".to_owned(),
+            "[plugins.\"io.containerd.cri.v1.images\".registry]",
+        ),
+        (
+            "disabled_plugins = []\n".to_owned(),
+            "[plugins.\"cri\".registry]",
+        ),
+        (
+            "version = 2\nplugins.'io.containerd.grpc.v1.cri'.registry = {config_path = ''}\n"
+                .to_owned(),
+            "in line 2 of",
+        ),
         (String::new(), "version = 2\n"),
     ] {
         let change = settings(Some(&text)).change(Path::new(CONFIG), CERTS);
         assert!(change.told.contains(said), "{text}\n{}", change.told);
         let after = settings(Some(&change.text));
-        assert_eq!(after.config_path().map(|(_, path)| path), Some(CERTS), "{}", change.text);
+        assert_eq!(
+            after.config_path().map(|(_, path)| path),
+            Some(CERTS),
+            "{}",
+            change.text
+        );
         for line in text.lines().filter(|line| !line.contains("config_path")) {
-            assert!(change.text.lines().any(|there| there == line), "{line:?} is missing in\n{}", change.text);
+            assert!(
+                change.text.lines().any(|there| there == line),
+                "{line:?} is missing in\n{}",
+                change.text
+            );
         }
         assert_eq!(lookup_of(Some((1, 6, 0)), &after).unwrap().effect, None);
     }
@@ -93,20 +143,38 @@ fn an_imported_file_may_hide_what_the_first_says() {
     let folder = tempfile::tempdir().unwrap();
     let cri = "version = 2\nimports = ['b.toml']\n[plugins.\"io.containerd.grpc.v1.cri\"";
     fs::create_dir_all(folder.path().join("etc/containerd")).unwrap();
-    fs::write(folder.path().join("etc/containerd/config.toml"), format!("{cri}.registry]\nconfig_path = '/c'\n"))
-        .unwrap();
-    fs::write(folder.path().join("etc/containerd/b.toml"), format!("{cri}]\nstats_collect_period = 1\n")).unwrap();
+    fs::write(
+        folder.path().join("etc/containerd/config.toml"),
+        format!("{cri}.registry]\nconfig_path = '/c'\n"),
+    )
+    .unwrap();
+    fs::write(
+        folder.path().join("etc/containerd/b.toml"),
+        format!("{cri}]\nstats_collect_period = 1\n"),
+    )
+    .unwrap();
     let read = || Settings::read(&Root::new(folder.path()), &[CONFIG.into()]).unwrap();
     assert_eq!(read().config_path(), Some((Path::new(CONFIG), "/c")));
     let settings = read().of_last_file();
     assert_eq!(settings.config_path(), None);
-    assert!(settings.change(Path::new(CONFIG), CERTS).told.contains("/etc/containerd/b.toml"));
+    assert!(
+        settings
+            .change(Path::new(CONFIG), CERTS)
+            .told
+            .contains("/etc/containerd/b.toml")
+    );
 }
 
 #[test]
 fn what_cannot_stand_beside_config_path_is_named() {
-    let with = |more: &str| format!("version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.{more}\n");
-    let refused = |version, more: &str| lookup_of(Some(version), &settings(Some(&with(more)))).unwrap_err().to_string();
+    let with = |more: &str| {
+        format!("version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.{more}\n")
+    };
+    let refused = |version, more: &str| {
+        lookup_of(Some(version), &settings(Some(&with(more))))
+            .unwrap_err()
+            .to_string()
+    };
     let mirrors = "mirrors.\"docker.io\"]\nendpoint = []";
     assert!(refused((1, 7, 0), mirrors).contains("registry.mirrors, beside which"));
     assert!(refused((2, 4, 0), mirrors).contains("registry.mirrors, beside which"));
@@ -118,20 +186,32 @@ fn what_cannot_stand_beside_config_path_is_named() {
 #[test]
 fn a_containerd_without_its_cri_plugin_needs_nothing() {
     for plugin in ["cri", "io.containerd.grpc.v1.cri"] {
-        let (effect, _) = told(Some((1, 7, 0)), Some(&format!("disabled_plugins = [\"{plugin}\"]\n")));
-        assert!(effect.contains("Kubernetes pulls nothing with it") && effect.ends_with("nothing has to be restarted"));
+        let (effect, _) = told(
+            Some((1, 7, 0)),
+            Some(&format!("disabled_plugins = [\"{plugin}\"]\n")),
+        );
+        assert!(
+            effect.contains("Kubernetes pulls nothing with it")
+                && effect.ends_with("nothing has to be restarted")
+        );
     }
 }
 
 #[test]
 fn versions_are_read_as_containerd_tells_them() {
     for (told, version) in [
-        ("containerd github.com/containerd/containerd 1.6.20~ds1 1.6.20~ds1-1+deb12u3", Some((1, 6, 20))),
+        (
+            "containerd github.com/containerd/containerd 1.6.20~ds1 1.6.20~ds1-1+deb12u3",
+            Some((1, 6, 20)),
+        ),
         (
             "containerd github.com/containerd/containerd/v2 v2.2.0 1c4457e00facac03ce1d75f7b6777a7a851e5c41\n",
             Some((2, 2, 0)),
         ),
-        ("containerd github.com/containerd/containerd/v2 2.4.0-beta+unknown", Some((2, 4, 0))),
+        (
+            "containerd github.com/containerd/containerd/v2 2.4.0-beta+unknown",
+            Some((2, 4, 0)),
+        ),
         ("", None),
     ] {
         assert_eq!(parse_version(told), version, "{told}");
