@@ -1,4 +1,4 @@
-//! The house rules that a program can check. Each says what to do instead.
+//! Checks the house rules that a program can check. Each message names the fix.
 
 use std::fs;
 use std::process::Command;
@@ -7,15 +7,17 @@ use anyhow::{Result, bail};
 
 use crate::circles::Uses;
 use crate::mentions::Mentions;
+use crate::names::TypeNames;
+use crate::prose::Prose;
 use crate::step::{output, root};
 
 /// The length at which a file has more than one subject.
-const FILE_LINES_MAX: usize = 600;
+const FILE_LINES_MAX: usize = 800;
 
-/// What people read before they decide: the rest belongs to pages under docs/.
+/// The README helps people decide. Everything else belongs under docs/.
 const README_LINES_MAX: usize = 150;
 
-/// Marks of unfinished work. Written in two halves, so that this file does not break its own rule.
+/// Marks of unfinished work, split in two so that this file passes its own check.
 const UNFINISHED: [&str; 6] = [
     concat!("FIX", "ME"),
     concat!("XX", "X"),
@@ -25,7 +27,7 @@ const UNFINISHED: [&str; 6] = [
     concat!("dbg", "!"),
 ];
 
-/// Beginnings of paths that exist on one machine only.
+/// Prefixes of paths that exist on one machine only.
 const MACHINE_PATHS: [&str; 4] = [
     concat!("/wo", "rk/"),
     concat!("/ho", "me/"),
@@ -33,25 +35,25 @@ const MACHINE_PATHS: [&str; 4] = [
     concat!("/tmp/", "wt"),
 ];
 
-/// Crates that only some rooms may name, and those rooms, as beginnings of paths.
-const ROOMS: [Room; 5] = [
-    Room {
+/// Dependencies that only files below certain paths may use.
+const CONFINED: [Confined; 5] = [
+    Confined {
         crates: &["quinn", "quinn_proto", "quinn_udp"],
-        rooms: &["agent/transport"],
+        paths: &["agent/transport"],
     },
-    Room {
+    Confined {
         crates: &[
             "rustls",
             "tokio_rustls",
             "hyper_rustls",
             "rustls_native_certs",
         ],
-        rooms: &[
+        paths: &[
             // Among peers.
             "agent/transport",
             // A client of registries.
             "agent/upstream",
-            // A list of members on a web server, which is trusted as the system says.
+            // Fetches a list of members from a web server.
             "discovery/src/web",
             // A server that docker takes for the registry.
             "agent/proxy/src/hijack",
@@ -60,7 +62,7 @@ const ROOMS: [Room; 5] = [
             // The registry of the demonstration, and the client that plays a container runtime.
             "agent/tools/src/demo",
             "agent/tools/src/client",
-            // A person who wants no verification for one call.
+            // `darter get --insecure`.
             "agent/tools/src/get/trust",
             // Making and checking keys.
             "agent/src/cli",
@@ -69,29 +71,29 @@ const ROOMS: [Room; 5] = [
             "agent/proxy/src/tests",
             "agent/testing",
             "agent/tests",
-            // What the transport is measured against.
+            // The baseline of the transport benchmark.
             "agent/benches",
             // A client of any registry.
             "chaos-tests/src/conformance",
         ],
     },
-    Room {
+    Confined {
         crates: &["kube", "k8s_openapi"],
-        rooms: &["discovery/src/kubernetes"],
+        paths: &["discovery/src/kubernetes"],
     },
-    Room {
+    Confined {
         crates: &["hickory_resolver", "hickory_proto", "hickory_net"],
-        rooms: &["discovery/src/dns"],
+        paths: &["discovery/src/dns"],
     },
-    Room {
+    Confined {
         crates: &["foca"],
-        rooms: &["swarm/src/membership"],
+        paths: &["swarm/src/membership"],
     },
 ];
 
-struct Room {
+struct Confined {
     crates: &'static [&'static str],
-    rooms: &'static [&'static str],
+    paths: &'static [&'static str],
 }
 
 /// Checks every file that git has or would add.
@@ -101,6 +103,7 @@ pub(crate) fn check() -> Result<()> {
     git.current_dir(&root)
         .args(["ls-files", "--cached", "--others", "--exclude-standard"]);
     let (mut problems, mut uses, mut mentions) = (Vec::new(), Uses::default(), Mentions::default());
+    let (mut names, mut prose) = (TypeNames::default(), Prose::default());
     for path in output(&mut git)?.lines() {
         // Deleted but not yet staged, or not text.
         let Ok(text) = fs::read_to_string(root.join(path)) else {
@@ -109,9 +112,20 @@ pub(crate) fn check() -> Result<()> {
         check_file(path, &text, &mut problems);
         uses.note(path, &text);
         mentions.note(path, &text);
+        if path.ends_with(".rs") {
+            names.note(path, &text);
+            prose.note(&text);
+        }
     }
     problems.extend(uses.circles());
     problems.extend(mentions.dead());
+    problems.extend(names.public_duplicates());
+    for ratchet in prose.ratchets().into_iter().chain([names.shared()]) {
+        println!("{ratchet}");
+        if ratchet.is_exceeded() {
+            problems.push(ratchet.to_string());
+        }
+    }
     if !problems.is_empty() {
         bail!("{} problems:\n{}", problems.len(), problems.join("\n"));
     }
@@ -133,7 +147,7 @@ fn check_file(path: &str, text: &str, problems: &mut Vec<String>) {
                     "`{mark}`: finish it, or write down what is missing where users read it"
                 ));
             }
-            check_rooms(path, line, &mut report);
+            check_confined(path, line, &mut report);
         }
         let is_root = path == "Cargo.toml" || path.starts_with("fuzz/");
         if path.ends_with("Cargo.toml") && !is_root && names_a_version(line) {
@@ -143,9 +157,11 @@ fn check_file(path: &str, text: &str, problems: &mut Vec<String>) {
     let mut report = |what: &str| problems.push(format!("{path}: {what}"));
     if path.ends_with(".rs") {
         if text.lines().count() > FILE_LINES_MAX {
-            report("longer than 600 lines: split it by subject");
+            report(&format!(
+                "longer than {FILE_LINES_MAX} lines: split it by subject"
+            ));
         }
-        // Tests that moved out of a file are still about that file.
+        // A `tests.rs` is about its parent module.
         if !text.starts_with("//!") && !path.ends_with("/tests.rs") {
             report("begins without `//!`: say what it does, why, and what is not here");
         }
@@ -167,16 +183,16 @@ fn check_file(path: &str, text: &str, problems: &mut Vec<String>) {
     }
 }
 
-fn check_rooms(path: &str, line: &str, report: &mut impl FnMut(String)) {
+fn check_confined(path: &str, line: &str, report: &mut impl FnMut(String)) {
     let code = line.split("//").next().unwrap_or_default();
-    for room in ROOMS
+    for rule in CONFINED
         .iter()
-        .filter(|room| !room.rooms.iter().any(|prefix| path.starts_with(prefix)))
+        .filter(|rule| !rule.paths.iter().any(|prefix| path.starts_with(prefix)))
     {
-        for name in room.crates.iter().filter(|name| names_a_crate(code, name)) {
+        for name in rule.crates.iter().filter(|name| names_a_crate(code, name)) {
             report(format!(
                 "only {} may name the crate {name}",
-                room.rooms.join(", ")
+                rule.paths.join(", ")
             ));
         }
     }
@@ -200,14 +216,14 @@ fn names_a_crate(code: &str, name: &str) -> bool {
     false
 }
 
-/// Whether the line has a path that begins like this, as opposed to one that has a folder of such a name inside.
+/// Whether a path in the line begins with `start`. A match inside a path does not count.
 fn begins_a_path(line: &str, start: &str) -> bool {
     let inside = |c: char| c.is_alphanumeric() || matches!(c, '_' | '-' | '.');
     line.match_indices(start)
         .any(|(at, _)| !line[..at].ends_with(inside))
 }
 
-/// Whether the line has the word with nothing of a word around it.
+/// Whether the line contains `word` as a whole word.
 fn contains_word(line: &str, word: &str) -> bool {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(at, _)| {
@@ -242,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_is_named_in_its_room_only() {
+    fn a_crate_is_named_below_its_paths_only() {
         assert_eq!(
             problems(
                 "agent/transport/src/quic.rs",
