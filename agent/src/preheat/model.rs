@@ -44,7 +44,7 @@ pub(super) async fn fetch(
     let fetches = files.iter().map(|file| async move {
         let url = model.url(hub, commit, &file.path).ok_or_else(unknown)?;
         let (length, task) = client.drain(&url, file.size, progress).await?;
-        Ok(task.map(|task| (task, length)))
+        Ok::<_, Failure>(task.map(|task| (task, length)))
     });
     // Collected first: a stream of borrowing closures is not Send.
     let fetches: Vec<_> = fetches.collect();

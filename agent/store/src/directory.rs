@@ -333,7 +333,7 @@ impl Directory {
                 Ok(()) => {}
                 // Moved before a crash, if it is where it should be.
                 Err(Errno::NOENT) => {
-                    drop(rustix::fs::statat(&target, new, AtFlags::SYMLINK_NOFOLLOW)?)
+                    rustix::fs::statat(&target, new, AtFlags::SYMLINK_NOFOLLOW)?;
                 }
                 Err(errno) => return Err(errno.into()),
             }

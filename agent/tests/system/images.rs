@@ -232,9 +232,9 @@ async fn a_preheated_image_is_kept_over_a_restart_of_all_nodes_until_it_is_relea
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_agent_logs_in_behind_via_for_reading_only_and_takes_a_new_password() {
-    for token_lifetime in [None, Some(Duration::from_secs(60))] {
+    for token_life in [None, Some(Duration::from_secs(60))] {
         let registry = darter_tools::demo::registry::Options {
-            token_lifetime,
+            token_life,
             ..private()
         };
         let mut stage = Stage::start(Plan {

@@ -386,7 +386,7 @@ impl Liar {
         } = incoming;
         match stream.receive::<Open>().await? {
             // As a member of an earlier version does.
-            None | Some(Open::Command(_) | Open::Introduce) => {}
+            None | Some(Open::Command(_) | Open::Introduce | Open::Images) => {}
             Some(Open::Call(call)) => {
                 stream
                     .send(&self.member.home.call(peer, call).await)

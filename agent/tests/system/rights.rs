@@ -572,7 +572,7 @@ impl Ear {
                         Open::Ask { .. } | Open::Piece { .. } => {
                             stream.send(&TurnReply::NotHeld).await?
                         }
-                        Open::Command(_) | Open::Introduce => {}
+                        Open::Command(_) | Open::Introduce | Open::Images => {}
                     }
                     Ok(())
                 }
