@@ -1,6 +1,6 @@
-//! Hosts and ports as clients and the configuration write them, parsed once and compared in one form.
+//! Hosts and ports from requests and the configuration, parsed once into a canonical form.
 //!
-//! Not here: resolving names, or deciding which addresses may be dialled; the dial filter does both.
+//! The dial filter, not this module, resolves names and decides which addresses may be dialled.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -11,14 +11,15 @@ use darter_common::host::{HostPattern, HostPort};
 /// Longest DNS name in text form (RFC 1035, section 2.3.4, less the root).
 const HOST_BYTES_MAX: usize = 253;
 
-/// Every name of the registry that `host` is one of, `host` itself first.
+/// Returns `host`, followed by the other names of the same registry.
 pub fn names_of(host: &str) -> impl Iterator<Item = &str> {
     let is_hub = HUB.contains(&host);
     let others = HUB.into_iter().filter(move |name| is_hub && *name != host);
     std::iter::once(host).chain(others)
 }
 
-/// Ports that a pattern without a port stands for where it decides what may be reached: the two that URLs imply.
+/// The default ports of HTTPS and HTTP. In access checks, a pattern without a port allows only
+/// these.
 const IMPLIED_PORTS: [u16; 2] = [443, 80];
 
 /// A host and a port. The host is lower-case; an IPv6 address is in its canonical form, without brackets.
@@ -28,7 +29,7 @@ pub struct Endpoint {
     port: u16,
 }
 
-/// Why a text is not a host, or not a host and a port. Whoever wrote it has to change it; nothing happened.
+/// An invalid host or port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// Not a DNS name, an IPv4 address or an IPv6 address in brackets.
@@ -37,7 +38,7 @@ pub enum AddressError {
     /// Not a number from 1 to 65535.
     #[error("not a port")]
     Port,
-    /// A port is needed and there is none.
+    /// The required port is missing.
     #[error("the port is missing")]
     NoPort,
 }
@@ -68,21 +69,22 @@ impl Endpoint {
         self.port
     }
 
-    /// Whether a pattern means it.
+    /// Returns whether `pattern` matches this endpoint.
     #[must_use]
     pub fn is_meant_by(&self, pattern: &HostPattern) -> bool {
         pattern.matches(&self.host, self.port)
     }
 
-    /// Whether a pattern opens the way to it: as [`Self::is_meant_by`], but without a port only 443 and 80 are meant, so that
-    /// naming a registry does not open its ssh port.
+    /// Returns whether `pattern` allows access to this endpoint. Unlike in [`Self::is_meant_by`], a
+    /// pattern without a port covers only 443 and 80, so naming a registry does not open its SSH
+    /// port.
     #[must_use]
     pub fn is_opened_by(&self, pattern: &HostPattern) -> bool {
         self.is_meant_by(pattern)
             && (pattern.host.port.is_some() || IMPLIED_PORTS.contains(&self.port))
     }
 
-    /// The pattern that means it alone.
+    /// Returns a pattern that matches only this endpoint.
     #[must_use]
     pub fn pattern(&self) -> HostPattern {
         HostPort {
@@ -92,7 +94,7 @@ impl Endpoint {
         .into()
     }
 
-    /// How a URL or a Host header of that scheme names it: without the port that the scheme implies.
+    /// Returns the authority for a URL or `Host` header, omitting the default port of `scheme`.
     #[must_use]
     pub fn authority(&self, scheme: &http::uri::Scheme) -> String {
         let implied = if *scheme == http::uri::Scheme::HTTPS {
@@ -122,7 +124,7 @@ fn bracketed(host: &str) -> String {
     }
 }
 
-/// Splits off a port, minding that IPv6 addresses have colons of their own.
+/// Splits off the port, ignoring the colons inside an IPv6 address.
 fn split(text: &str) -> Result<(&str, Option<u16>), AddressError> {
     let colon = match text.rfind(']') {
         Some(bracket) => text[bracket..].find(':').map(|at| bracket + at),

@@ -1,11 +1,11 @@
-//! Whether the registry lets a client have a blob.
+//! Checks with the registry that a client may read a blob.
 //!
-//! A blob in the cache was once fetched with somebody's credentials; that says nothing about the next client. So each
-//! client's right is asked of the registry with the client's own credentials and kept for a short time. A manifest that
-//! the registry gave to a credential speaks for the blobs it lists, in its repository, so that a normal pull costs no
-//! question at all.
+//! A cached blob was fetched with one client's credentials, which prove nothing about the next
+//! client. Each client is therefore authorized by the registry with its own credentials, and the
+//! result is cached briefly. A manifest also authorizes its recipient for the blobs it lists,
+//! within the same repository. A normal pull thus needs no extra request.
 //!
-//! Not here: which URLs are blobs (`route`), and what a client is answered (`respond`).
+//! See `route` for which URLs are blobs, and `respond` for error responses.
 
 mod ask;
 mod asker;
@@ -35,46 +35,47 @@ use super::route::{self, Route};
 use asker::Asker;
 use memory::{Memory, SEEN};
 
-/// What the registry says it has given.
+/// The digest of the content, according to the registry.
 pub(super) const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
-/// What clients know the API by.
+/// The header by which clients detect the registry API.
 pub(super) const API_VERSION: HeaderName =
     HeaderName::from_static("docker-distribution-api-version");
 
-/// How long a registry may think about a blob that it has named to the same client before. Some that stand for others, Nexus for
-/// example, fetch the whole layer before they answer even a HEAD.
+/// Timeout for authorizing a known blob for a client that the registry has accepted before. Some
+/// pull-through caches, such as Nexus, fetch the whole layer before they answer even a HEAD.
 const LET_IN_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A repository of one registry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Repository {
-    /// `scheme://host:port`, one spelling per registry: [`Upstream::origin_of`] gives it.
+    /// `scheme://host:port` in the canonical form of [`Upstream::origin_of`].
     pub registry: String,
     /// The name between `/v2/` and `/blobs/`, such as `library/alpine`.
     pub name: String,
 }
 
-/// What a client may have.
+/// The result of an authorization check.
 #[derive(Clone)]
 pub enum Verdict {
-    /// The blob.
+    /// The client may read the blob.
     Granted {
-        /// Its length in bytes, more than zero. A claim, until the registry's first ranged reply confirms it.
+        /// The length in bytes, never zero. Unverified until the registry's first ranged response.
         length: u64,
-        /// What the registry would say about it, without a length.
+        /// The response headers that the registry would send, without a length.
         headers: HeaderMap,
     },
-    /// A file whose length its source does not tell.
+    /// The client may read the file, but its source reports no length.
     Unmeasured {
-        /// What the source says about it.
+        /// The source's response headers.
         headers: HeaderMap,
     },
-    /// Nothing; this is the registry's own answer.
+    /// The registry refused the client with this response.
     Refused(Response<Bytes>),
-    /// What the registry itself gives: the blob is empty or its length is unknown, so the swarm cannot carry it.
+    /// The request must go to the registry, for example because the blob is empty or of unknown
+    /// length.
     PassThrough,
-    /// Nothing can be said, since the registry is down.
+    /// The registry is down, so the check has no result.
     Unavailable(Arc<OriginError>),
 }
 
@@ -97,13 +98,13 @@ impl fmt::Debug for Verdict {
     }
 }
 
-/// One question: may this client have this blob of this repository?
+/// The key of an authorization check: a client, a repository and a digest.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Question {
     repository: Repository,
     asker: Asker,
     digest: Digest,
-    /// As a manifest: a registry that gives one need not give it as a blob.
+    /// Whether the request is for a manifest. A registry need not serve its manifests as blobs.
     manifest: bool,
 }
 
@@ -118,7 +119,7 @@ impl Question {
     }
 }
 
-/// Asks registries, and remembers for a short time what they said. One per agent; shared.
+/// Authorizes clients with registries and caches the results briefly. An agent has one instance.
 pub struct Authorizer {
     upstream: Arc<Upstream>,
     when_down: WhenRegistryDown,
@@ -127,7 +128,7 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// An authorizer that remembers nothing yet.
+    /// Creates an authorizer with an empty cache.
     #[must_use]
     pub fn new(upstream: Arc<Upstream>, when_down: WhenRegistryDown) -> Self {
         Self {
@@ -138,8 +139,10 @@ impl Authorizer {
         }
     }
 
-    /// Whether the client who asked `origin` may have the blob. Asks the registry unless it said so within the last
-    /// minute, or said no within the last 5 s; clients that ask the same at the same time get the same answer.
+    /// Checks whether the client that requested `origin` may read the blob.
+    ///
+    /// Grants are cached for a minute and refusals for 5 s. Concurrent identical checks share one
+    /// request to the registry.
     pub async fn blob(
         &self,
         origin: &BlobOrigin,
@@ -177,14 +180,15 @@ impl Authorizer {
         {
             return verdict;
         }
-        // The registry decides as it gives the blob.
+        // After a timeout, the registry authorizes the client's own request instead.
         let verdict = answer.unwrap_or(Verdict::PassThrough);
         memory.heard(question, &verdict, asked);
         memory.answered(question.clone(), verdict.clone(), asked, now);
         verdict
     }
 
-    /// The yes that is given without the registry, which is asked again as soon as after a no.
+    /// Grants access without the registry, if the policy allows. The grant expires as quickly as a
+    /// refusal.
     fn decide(&self, memory: &mut Memory, question: &Question, now: Instant) -> Option<Verdict> {
         let length = memory.when_down(self.when_down, question, now)?;
         let mut headers = described(&question.digest);
@@ -197,7 +201,8 @@ impl Authorizer {
         Some(verdict)
     }
 
-    /// The same as [`Self::blob`] where the registry has been found to be down, for what the cluster says that the repository has.
+    /// Like [`Self::blob`], but for a registry known to be down. The cluster reports that the
+    /// repository contains `said`.
     pub(super) fn without_registry(
         &self,
         origin: &BlobOrigin,
@@ -215,7 +220,7 @@ impl Authorizer {
             .or_else(|| self.decide(&mut memory, &question, now))
     }
 
-    /// Whether a client may have what a repository has while its registry is down (`when_registry_down`).
+    /// Returns whether `when_registry_down` lets the client read the repository during an outage.
     pub(super) fn lets_in(&self, repository: &Repository, client: &HeaderMap) -> bool {
         self.memory().lets_in(
             self.when_down,
@@ -225,7 +230,7 @@ impl Authorizer {
         )
     }
 
-    /// Notes what another member says: so long ago the registry let in somebody who came as anybody could.
+    /// Records another member's report that the registry accepted an anonymous client `age` ago.
     pub(super) fn let_anybody_in(&self, repository: &Repository, age: Duration) {
         self.memory().saw(
             repository,
@@ -234,12 +239,13 @@ impl Authorizer {
         );
     }
 
-    /// Whether a client comes as anybody could.
+    /// Returns whether the client is anonymous.
     pub(super) fn is_anybody(client: &HeaderMap) -> bool {
         Asker::of(client).known_as == Asker::anybody()
     }
 
-    /// Notes what a registry answered to a client who wanted a manifest. Tells whether it has let in whoever came, and does so no more.
+    /// Records a refusal, if the response to a manifest request is one. Returns whether the
+    /// repository has just stopped accepting anonymous clients.
     pub(super) fn saw_refusal<B>(
         &self,
         repository: &Repository,
@@ -252,7 +258,7 @@ impl Authorizer {
             && Self::is_anybody(client)
     }
 
-    /// Whether the yes to a client is the registry's own.
+    /// Returns whether the client's grant came from the registry rather than the outage policy.
     pub(super) fn is_vouched_for(
         &self,
         origin: &BlobOrigin,
@@ -264,16 +270,16 @@ impl Authorizer {
             .is_some()
     }
 
-    /// What `source` says of a file to the client who asked `origin`. It is asked each time: that is how a change is found out.
+    /// Checks the client's access to a file at `source`. The result is never cached, so that
+    /// changes to the file are detected.
     pub async fn file(&self, origin: &BlobOrigin, source: &str) -> Verdict {
         ask::file(&self.upstream, origin, source).await
     }
 
-    /// Notes that the registry gave a client this manifest, and returns what it lists: from now on, for a minute, that client
-    /// may have those blobs.
+    /// Parses a manifest that the registry served, and grants the client its blobs for a minute.
     ///
-    /// To be called for what the registry itself answered to a GET with 200, and not where the request's URL had a query:
-    /// that may have held the credential.
+    /// Call this only for the registry's own 200 response to a GET whose URL has no query. A query
+    /// may contain credentials.
     pub fn saw_manifest(
         &self,
         repository: &Repository,
@@ -287,10 +293,11 @@ impl Authorizer {
         manifest
     }
 
-    /// Notes what the registry answered to a client's HEAD of a manifest: which one the client would get for the tag or digest.
-    /// For a minute it may have that one.
+    /// Records the registry's response to a HEAD of a manifest, and grants the client that manifest
+    /// for a minute.
     ///
-    /// To be called for the registry's own 200, and not where the request's URL had a query, as with [`Self::saw_manifest`].
+    /// As with [`Self::saw_manifest`], call this only for the registry's own 200 response to a URL
+    /// without a query.
     pub fn saw_manifest_head(
         &self,
         repository: &Repository,
@@ -325,14 +332,16 @@ impl Authorizer {
         memory.answered(question, verdict, now, now);
     }
 
-    /// Forgets what the registry said of a blob or a manifest, to whomever.
+    /// Removes the cached results for a blob or manifest, for all clients.
     pub fn forget(&self, repository: &Repository, digest: &Digest) {
         self.memory().forget(repository, digest);
     }
 
-    /// Like [`Self::saw_manifest`], for a manifest with the right bytes that the registry did not send this time. Its blobs are
-    /// granted from when the registry granted the manifest, so that a right which is revoked ends in time. Where it was granted without
-    /// the registry, each of them has to be as well.
+    /// Like [`Self::saw_manifest`], for a verified manifest that the swarm served.
+    ///
+    /// The grants for its blobs date from the registry's grant for the manifest, so a revocation
+    /// takes effect in time. If the manifest was granted without the registry, each blob needs its
+    /// own check.
     pub fn note_held_manifest(
         &self,
         origin: &BlobOrigin,
@@ -360,7 +369,7 @@ impl Authorizer {
     }
 }
 
-/// What a registry says about a blob, for those that nobody asked it about.
+/// Returns typical registry headers for a blob, for use when the registry was not asked about it.
 pub(super) fn described(digest: &Digest) -> HeaderMap {
     let text = digest.to_string();
     let mut headers = HeaderMap::new();
@@ -369,7 +378,7 @@ pub(super) fn described(digest: &Digest) -> HeaderMap {
         HeaderValue::from_static("application/octet-stream"),
     );
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    // A year: what has a digest for a name never changes.
+    // One year: content named by its digest never changes.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=31536000"));
     headers.insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
     if let (Ok(digest), Ok(tag)) = (

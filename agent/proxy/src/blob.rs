@@ -1,7 +1,8 @@
-//! A blob for a client: may it have it, which bytes, and from the swarm if the swarm can.
+//! Serves a blob: authorizes the client, resolves its ranges and reads from the swarm if possible.
 //!
-//! Whatever goes wrong before the first byte, the registry answers instead, unless its bytes are wrong.
-//! After the first byte a failure cuts the connection: a short answer never looks like a success.
+//! On a failure before the first byte the request falls back to the registry, unless the blob
+//! failed its digest check. A later failure closes the connection, so a truncated response never
+//! looks like a success.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,11 +31,12 @@ use super::missed::marked;
 use super::range::{self, Wanted};
 use super::respond::{self, Refusal};
 
-/// How long the headers wait for the first bytes, so that a failure can still become the registry's own answer. After
-/// that they are sent, since some clients give up on a server that does not begin to answer.
+/// How long the headers wait for the first bytes, so that a failure can still fall back to the
+/// registry. The wait is short because some clients give up on a server that sends nothing.
 pub(super) const FIRST_BYTES_WAIT: Duration = Duration::from_secs(1);
 
-/// Headers that make a request conditional. The registry knows its own validators best, so it answers these itself.
+/// Headers that make a request conditional. Such requests go to the registry, which knows its own
+/// validators.
 pub(super) const CONDITIONS: [HeaderName; 5] = [
     IF_MATCH,
     IF_NONE_MATCH,
@@ -43,7 +45,7 @@ pub(super) const CONDITIONS: [HeaderName; 5] = [
     IF_UNMODIFIED_SINCE,
 ];
 
-/// The pulls of this node; in tests of the proxy also a swarm that fails as they want it to.
+/// This node's pulls. The proxy's tests substitute a swarm with scripted failures.
 pub trait Blobs: Send + Sync {
     /// See [`Flights::open`].
     fn open(
@@ -104,18 +106,18 @@ impl Blobs for Flights {
     }
 }
 
-/// A blob that may be delivered.
+/// An authorized blob response.
 pub(super) struct Delivery {
     pub(super) task: TaskId,
     pub(super) length: u64,
-    /// What the registry says of it.
+    /// The registry's headers for the blob.
     pub(super) headers: HeaderMap,
-    /// None is the whole.
+    /// The requested range, or `None` for the whole blob.
     pub(super) part: Option<Range<u64>>,
 }
 
 impl Proxy {
-    /// Answers a GET, without a body, of a blob that the swarm may deliver.
+    /// Handles a bodiless GET of a blob that the swarm may serve.
     pub(super) async fn deliver(
         &self,
         head: Parts,
@@ -151,7 +153,7 @@ impl Proxy {
                 .await;
         };
         let parts = parts(&wanted, length)?;
-        // A query may hold a credential, which the client would not be told apart by.
+        // A query may contain credentials, which `Client` does not take into account.
         let client = Client::new(&repository.registry, &repository.name, &origin.headers);
         let client = Some(client).filter(|_| head.uri.query().is_none());
         let range = parts.first().cloned().unwrap_or(0..length);
@@ -178,16 +180,17 @@ impl Proxy {
                 .map(|(first, rest)| self.delivered(delivery, first, rest))
         };
         match delivered {
-            // A preheat tells others which task it was.
+            // A preheat passes this task ID on to other members.
             Ok(answer) if task != TaskId::blob(digest) => Ok(self.with_progress(answer, task)),
             Ok(answer) => Ok(answer),
-            // The registry's own answer would give the client the wrong bytes unchecked.
+            // Falling back to the registry would send the client the wrong bytes unchecked.
             Err(error @ PullError::Poisoned) => Err(Refusal::Wrong(error.into())),
             Err(error) => {
                 let error = chain(&error);
                 tracing::warn!(%digest, error, "the registry delivers a blob instead");
                 self.metrics.fallback(FallbackReason::NoCache);
-                // Who reads a layer in parts may have found out that it is here, and follow no redirect from then on.
+                // A client that reads ranges may have learned that the blob is here, and stopped
+                // following redirects.
                 if wanted != Wanted::Whole
                     && !several
                     && let Some(answer) = self.pass_part(&head, &single).await
@@ -200,8 +203,8 @@ impl Proxy {
         }
     }
 
-    /// Leaves a blob to the registry. It may answer with a redirect, which clients that ask for several ranges do not follow: they
-    /// are told to ask singly.
+    /// Passes a blob request to the registry. Multi-range requests are refused instead, so that the
+    /// client retries one range at a time: such clients do not follow the registry's redirects.
     async fn leave(
         &self,
         head: Parts,
@@ -215,7 +218,8 @@ impl Proxy {
         Ok(marked(self.pass_blob(head, digest).await?, miss, detail))
     }
 
-    /// A part of a blob from wherever the registry leads; none without a success, since the registry's own answer says why.
+    /// Fetches a range from the registry, following redirects. Returns `None` on failure, so that
+    /// the client gets the registry's own error.
     async fn pass_part(&self, head: &Parts, part: &Range<u64>) -> Option<Response<AnswerBody>> {
         let mut answer = self
             .upstream
@@ -224,7 +228,7 @@ impl Proxy {
             .ok()?
             .response;
         strip_hop_by_hop(answer.headers_mut());
-        // In HTTP/1.0 a body may end with its connection, and one that is cut would look like a whole one.
+        // An HTTP/1.0 body may end with its connection, so a truncated one would look complete.
         *answer.version_mut() = Version::HTTP_11;
         answer
             .status()
@@ -232,7 +236,7 @@ impl Proxy {
             .then(|| answer.map(|answer| self.counted(answer)))
     }
 
-    /// Begins a delivery and waits a little for its first bytes.
+    /// Opens a blob and waits briefly for its first bytes.
     pub(super) async fn open(
         &self,
         request: BlobRequest,
@@ -260,7 +264,7 @@ impl Proxy {
         if let Some(part) = part {
             *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
             let text = format!("bytes {}-{}/{length}", part.start, part.end - 1);
-            // Digits and punctuation are always a header value.
+            // Digits and punctuation are always a valid header value.
             if let Ok(value) = HeaderValue::try_from(text) {
                 headers.insert(CONTENT_RANGE, value);
             }
@@ -275,7 +279,8 @@ impl Proxy {
     }
 }
 
-/// Opens a blob or a file of which the client is to get `missing` bytes, and waits a little for the first ones.
+/// Opens a blob or file and waits briefly for the first of the `missing` bytes that the client
+/// needs.
 pub(super) async fn first_bytes(
     opened: BoxFuture<'static, Result<BlobStream, PullError>>,
     missing: u64,
@@ -286,12 +291,12 @@ pub(super) async fn first_bytes(
         Ok(None) => Err(PullError::Unavailable {
             reason: CutError::Short { missing }.to_string(),
         }),
-        // The wait goes on in the body.
+        // The body keeps waiting.
         Err(_) => Ok((None, stream)),
     }
 }
 
-/// The parts of a blob that are wanted; none is the whole.
+/// Resolves the requested ranges. An empty list means the whole blob.
 pub(super) fn parts(wanted: &Wanted, length: u64) -> Result<Vec<Range<u64>>, Refusal> {
     let past_end = Refusal::RangePastEnd { length };
     match wanted {
@@ -302,7 +307,7 @@ pub(super) fn parts(wanted: &Wanted, length: u64) -> Result<Vec<Range<u64>>, Ref
     }
 }
 
-/// What the Range header of a request asks for; several of them are none that can be read.
+/// Parses the request's `Range` header. A request with several of them is left to the registry.
 pub(super) fn wanted(headers: &HeaderMap) -> Wanted {
     let mut values = headers.get_all(RANGE).iter();
     match (values.next(), values.next()) {

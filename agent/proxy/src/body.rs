@@ -1,5 +1,5 @@
-//! The bodies that pass between clients, the swarm and registries. All are pulled: what a client does not read is not
-//! asked for.
+//! HTTP bodies between clients, the swarm and registries. All apply backpressure: they fetch data
+//! only as the client reads it.
 
 use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
@@ -19,40 +19,39 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Sleep;
 
-/// An error of any body. It ends the connection; nobody looks into it.
+/// An opaque body error. It closes the connection.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// What a client is answered with.
+/// The body of a response to a client.
 pub type AnswerBody = UnsyncBoxBody<Bytes, BoxError>;
 
-/// Counts bytes.
 pub(super) type ByteCounter = Counter<u64, AtomicU64>;
 
-/// A client that sends nothing of a body for so long, though the registry would take it, is given up: as long as one may be silent
-/// between two requests.
+/// Timeout for a client that stalls in its request body while the registry is ready for more. It
+/// equals the idle timeout between requests.
 pub(super) const SILENT_BODY: Duration = Duration::from_secs(60);
 
-/// A client stopped in the middle of its request.
+/// A client stalled in the middle of its request.
 #[derive(Debug, thiserror::Error)]
 #[error("the client sent nothing more of its request for {} s", SILENT_BODY.as_secs())]
 pub(super) struct SilentError;
 
 impl SilentError {
-    /// Whether this is what is behind an error of an upstream's.
+    /// Returns whether a stalled client caused the upstream error.
     pub(super) fn is_behind(error: &(dyn std::error::Error + 'static)) -> bool {
         std::iter::successors(Some(error), |error| error.source()).any(|error| error.is::<Self>())
     }
 }
 
-/// A request's body, streamed.
+/// Wraps a request body for streaming upstream.
 pub(super) fn sent(body: Incoming) -> ProxyBody {
     ProxyBody::new(SentBody { body, silent: None })
 }
 
-/// What a client sends, unless it stops.
+/// A request body that fails if the client stalls.
 struct SentBody {
     body: Incoming,
-    /// Runs while something is waited for.
+    /// Runs while the body waits for the client.
     silent: Option<Pin<Box<Sleep>>>,
 }
 
@@ -85,14 +84,14 @@ impl Body for SentBody {
     }
 }
 
-/// An answer that is all there.
+/// Creates a response body from bytes in memory.
 pub(super) fn full(bytes: impl Into<Bytes>) -> AnswerBody {
     Full::new(bytes.into())
         .map_err(|never| match never {})
         .boxed_unsync()
 }
 
-/// An answer that streams.
+/// Creates a streaming response body.
 pub(super) fn streamed<B>(body: B) -> AnswerBody
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -100,29 +99,30 @@ where
     body.map_err(Into::into).boxed_unsync()
 }
 
-/// Why a blob's body was cut. The client sees a connection that ends too early, never a short success.
+/// The reason a blob's body was aborted. The client sees a broken connection, never a truncated
+/// success.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CutError {
-    /// What delivers the blob failed.
+    /// The blob's source failed.
     #[error("the blob could not be delivered to its end")]
     Source(#[source] BoxError),
     /// The stream ended before the promised length.
     #[error("the blob ended {missing} bytes early")]
     Short {
-        /// How many bytes are missing.
+        /// The number of missing bytes.
         missing: u64,
     },
-    /// The bytes are not those of the digest.
+    /// The bytes do not match the digest.
     #[error("the registry's bytes do not match the digest")]
     Wrong,
-    /// The stream has more bytes than were promised.
+    /// The stream is longer than the promised length.
     #[error("the blob is longer than its registry said")]
     Long,
 }
 
-/// A blob's bytes on the way to a client: exactly as many as were promised, or an error.
+/// A response body that yields exactly the promised number of bytes, or an error.
 pub(super) struct BlobBody {
-    /// Read before the headers were sent, to know that there is something to send.
+    /// Read before the headers were sent, to detect early failures.
     first: Option<Bytes>,
     rest: BlobStream,
     left: u64,
@@ -131,7 +131,7 @@ pub(super) struct BlobBody {
 }
 
 impl BlobBody {
-    /// A body of `length` bytes of a blob: `first`, then the stream.
+    /// Creates a body of `length` bytes: `first`, followed by `rest`.
     pub(super) fn new(
         first: Option<Bytes>,
         rest: BlobStream,
@@ -192,12 +192,12 @@ impl Body for BlobBody {
     }
 }
 
-/// A whole blob from an upstream on the way to a client: its last bytes are withheld until all have matched the digest.
-/// So wrong ones never look like a success.
+/// A whole blob passed through from upstream. The last chunk is withheld until the digest matches,
+/// so corrupt data never looks like a success.
 pub(super) struct CheckedBody<B> {
     body: B,
     digest: Digest,
-    /// None when the end was reached.
+    /// `None` after the end of the body.
     hasher: Option<Whole>,
     withheld: Option<Bytes>,
     /// Read before the headers were sent.
@@ -205,7 +205,7 @@ pub(super) struct CheckedBody<B> {
 }
 
 impl<B> CheckedBody<B> {
-    /// A body that is to have that digest.
+    /// Wraps a body that must match `digest`.
     pub(super) fn new(body: B, digest: Digest) -> Self {
         Self {
             body,
@@ -221,8 +221,8 @@ impl<B> CheckedBody<B>
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
-    /// Reads the first bytes that may go out, so that a blob which is wrong before that can be answered with an error
-    /// instead of a connection that ends without any answer. May be given up and left to the body itself.
+    /// Reads the first chunk that may be sent, so that an early mismatch gets an error response
+    /// rather than a dropped connection. This is cancel-safe: polling the body continues the read.
     pub(super) async fn begin(&mut self) -> Result<(), CutError> {
         if let Some(frame) = self.frame().await {
             self.first = frame?.into_data().ok();
@@ -267,7 +267,7 @@ where
                     });
                 }
             };
-            // Trailers say nothing about a blob.
+            // Trailers are irrelevant for a blob.
             let bytes = frame.into_data().unwrap_or_default();
             hasher.update(&bytes);
             if let Some(before) = this.withheld.take_if(|_| !bytes.is_empty()) {

@@ -1,7 +1,8 @@
-//! A manifest asked for by its digest: from the swarm like a layer, once the registry has said yes to this client.
+//! Serves manifests by digest from the swarm, like layers, once the registry has authorized the
+//! client.
 //!
-//! Whatever is unusual passes to the registry. The type is what the registry said of it; while the registry is down (`outage`) it is
-//! what the manifest, whose bytes match the digest, says of itself.
+//! Unusual requests pass through to the registry. The media type comes from the registry. While the
+//! registry is down (`outage`), it comes from the verified manifest itself.
 
 use bytes::{Bytes, BytesMut};
 use darter_common::readable::chain;
@@ -23,7 +24,7 @@ use super::respond::{self, Refusal};
 use super::tags::Question;
 
 impl Proxy {
-    /// Answers a GET, without a body or a query, of a manifest that the swarm may deliver.
+    /// Handles a GET, without a body or query, of a manifest that the swarm may serve.
     pub(super) async fn deliver_manifest(
         &self,
         head: Parts,
@@ -72,11 +73,13 @@ impl Proxy {
                         return Ok(answer);
                     }
                 }
-                // One that fails has words of its own.
+                // A registry that answered with a failure is asked again below, so the client sees
+                // its error.
                 Verdict::Unavailable(error) if !matches!(*error, OriginError::Failed(_)) => {
                     return Err(Refusal::Unavailable(error));
                 }
-                // A challenge needs no body. Of other refusals the client gets the registry's own words.
+                // A challenge needs no body. Other refusals pass through to get the registry's
+                // body.
                 Verdict::Refused(answer) if answer.status() == StatusCode::UNAUTHORIZED => {
                     return Ok(respond::pass_on(answer));
                 }
@@ -86,8 +89,9 @@ impl Proxy {
         self.pass_manifest(head, repository, |_| {}).await
     }
 
-    /// Answers a HEAD, without a body or a query, of a manifest by its digest, which is how some clients begin. The registry does,
-    /// and while it is down the manifest itself.
+    /// Handles a HEAD, without a body or query, of a manifest by digest. Some clients start a pull
+    /// this way. The registry answers it; during an outage the response is derived from the
+    /// manifest.
     pub(super) async fn describe_manifest(
         &self,
         head: Parts,
@@ -105,7 +109,7 @@ impl Proxy {
         .await
     }
 
-    /// The manifest out of the swarm; none where the registry has to answer.
+    /// Serves a manifest from the swarm. Returns `None` if the registry must answer instead.
     pub(super) async fn held_manifest(
         &self,
         origin: &BlobOrigin,
@@ -117,7 +121,7 @@ impl Proxy {
         let Some(task) = self.blob_task(repository, digest) else {
             return Ok(None);
         };
-        // Without a client, since that is how layers are counted which are asked for one after the other.
+        // No client is set, because that field tracks the sequence of a client's layer requests.
         let request = BlobRequest {
             task,
             length,
@@ -156,7 +160,7 @@ impl Proxy {
         Ok(Some(answer))
     }
 
-    /// All bytes, which are few. They come checked.
+    /// Reads a small blob into memory. The bytes are verified.
     async fn whole(&self, request: BlobRequest, length: u64) -> Result<Bytes, PullError> {
         let (first, mut rest) = self.open(request).await?;
         let mut whole = BytesMut::from(first.unwrap_or_default());

@@ -1,7 +1,7 @@
-//! What a registry asks its clients for, said again while the registry is down.
+//! Replays a registry's authentication challenges while it is down.
 //!
-//! No runtime sends credentials before it was asked for them, and some ask for `/v2/` before anything else. Without these
-//! answers nobody would get as far as the blobs that are in the cache (`when_registry_down`).
+//! Runtimes send credentials only after a challenge, and some request `/v2/` before anything else.
+//! Without these responses, clients would never reach the cached blobs (`when_registry_down`).
 
 use std::num::NonZeroUsize;
 use std::sync::{LazyLock, Mutex};
@@ -17,36 +17,38 @@ use super::authorize::API_VERSION;
 use super::body::{self, AnswerBody};
 use super::respond::{Fault, Refusal};
 
-/// Registries that are remembered: more than a cluster has. Of the least recently used nothing is said while it is down.
+/// Registries whose challenges are stored; more than a cluster uses. The least recently used is
+/// evicted, and nothing is replayed for it.
 const REGISTRIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
-/// The part of a challenge that names the repository it was said of, with the comma beside it (RFC 9110, 11.2).
+/// Matches the `scope` parameter of a challenge, which names a repository, and the adjacent comma
+/// (RFC 9110, 11.2).
 static SCOPE: LazyLock<Option<Regex>> =
     LazyLock::new(|| Regex::new(r#"(?i)\s*,\s*scope="[^"]*"|\bscope="[^"]*"\s*,?\s*"#).ok());
 
-/// What one registry said last.
+/// A registry's latest responses to clients without credentials.
 #[derive(Clone, Debug, Default)]
 struct Said {
-    /// To clients without credentials, whatever they asked for.
+    /// Its challenges, for any path.
     challenges: Vec<HeaderValue>,
-    /// It lets everybody have `/v2/`.
+    /// Whether it serves `/v2/` without credentials.
     open: bool,
 }
 
-/// What registries ask for.
+/// The stored challenges of all registries.
 pub(super) struct Challenges {
     policy: WhenRegistryDown,
     said: Mutex<LruCache<String, Said>>,
 }
 
-/// A request that a client makes before it was asked for credentials.
+/// A client's initial request, which has no credentials yet.
 pub(super) struct First {
     registry: String,
     root: bool,
 }
 
 impl First {
-    /// The request to `registry`, if it is one.
+    /// Returns `None` unless the request is a GET or HEAD without credentials.
     pub(super) fn of(
         method: &Method,
         headers: &HeaderMap,
@@ -70,7 +72,7 @@ impl Challenges {
         }
     }
 
-    /// Notes what came of a request, or answers in the place of a registry that is down.
+    /// Records the registry's response, or replays an earlier one if the registry is down.
     pub(super) fn answer(
         &self,
         first: &First,
@@ -106,7 +108,7 @@ impl Challenges {
             return None;
         }
         let said = lock(&self.said).get(&first.registry).cloned()?;
-        // A client that is served in any case needs no token: the token server may be down as well.
+        // A client that is served regardless needs no token, and the token server may be down too.
         let anybody = self.policy == WhenRegistryDown::Allow;
         let open = first.root && (said.open || anybody);
         if !open && (said.challenges.is_empty() || anybody) {
@@ -128,14 +130,15 @@ impl Challenges {
     }
 }
 
-/// A challenge for any repository of its registry: others are not to learn the name of this one, and need a token for theirs, which
-/// they know themselves. None if it cannot be read.
+/// Removes the scope, so that the challenge fits any repository of the registry. Other clients must
+/// not learn this repository's name, and can fill in their own. Returns `None` if the challenge is
+/// unreadable.
 fn without_scope(challenge: &HeaderValue) -> Option<HeaderValue> {
     let text = SCOPE.as_ref()?.replace_all(challenge.to_str().ok()?, "");
     HeaderValue::try_from(text.as_ref()).ok()
 }
 
-/// Whether the registry did not answer, or what stands before it did so in its place; or it did, but not to the question.
+/// Returns whether the registry is unreachable, or it or its gateway reports an outage.
 pub(super) fn is_down(came: &Result<Response<AnswerBody>, Refusal>) -> bool {
     match came {
         Ok(answer) => is_out(answer.status()),
@@ -146,7 +149,8 @@ pub(super) fn is_down(came: &Result<Response<AnswerBody>, Refusal>) -> bool {
     }
 }
 
-/// Whether a status says nothing of what was asked for: the registry limits the rate, is overloaded, or fails.
+/// Returns whether the status reports a rate limit, overload or server failure rather than a
+/// result.
 pub(super) fn is_out(status: StatusCode) -> bool {
     matches!(status.as_u16(), 429 | 500 | 502..=504)
 }

@@ -1,10 +1,11 @@
-//! Who vouches that a blob has the digest that it is asked for by.
+//! Decides which sources are trusted to serve a digest.
 //!
-//! A digest is a client's word, and whoever runs a server may answer yes to any. A registry that the operator named is believed: its
-//! blobs are one task with those of all others. What another one gives is a task of its own, in which only clients of the same
-//! repository take part. So nobody reads there what that repository would not have given, and nobody else gets its bytes.
+//! The client picks the digest, and any server can claim to have it. Only registries that the
+//! operator named are trusted, and they share one task per digest. A blob from any other registry
+//! gets a separate task, shared only by clients of the same repository. These clients cannot read
+//! content that the repository would not serve, and other clients never receive its bytes.
 //!
-//! Not here: whether the client may have the blob (`authorize`).
+//! See `authorize` for whether a client may read the blob.
 
 use darter_tracker::{Digest, TaskId};
 
@@ -12,11 +13,12 @@ use super::Proxy;
 use super::address::Endpoint;
 use super::authorize::Repository;
 
-/// Separates these names from every other use of the hash.
+/// Domain separator for these task names.
 const CONTEXT: &str = "darter: a repository of a registry that nobody named";
 
 impl Proxy {
-    /// The task of a blob of a repository; none if the swarm cannot keep it apart from that of others.
+    /// Returns the task for a repository's blob, or `None` if the swarm cannot isolate it from
+    /// other sources.
     pub(super) fn blob_task(&self, repository: &Repository, digest: Digest) -> Option<TaskId> {
         if self.is_named(&repository.registry) {
             return Some(TaskId::blob(digest));
@@ -29,7 +31,7 @@ impl Proxy {
         claimed(digest, &hasher)
     }
 
-    /// Whether the operator named a registry, which is `scheme://host:port`.
+    /// Returns whether the operator named `registry`, given as `scheme://host:port`.
     pub(super) fn is_named(&self, registry: &str) -> bool {
         let address = registry
             .split_once("://")
@@ -38,13 +40,14 @@ impl Proxy {
     }
 }
 
-/// The task of what a source gives under a digest. `source` has taken all that tells it from others.
+/// Returns the task for a digest at one source. The hasher `source` must contain everything that
+/// identifies that source.
 pub(super) fn claimed(digest: Digest, source: &blake3::Hasher) -> Option<TaskId> {
     let mut name = [0; 16];
     source.finalize_xof().fill(&mut name);
     match digest {
         Digest::Sha256(sha256) => Some(TaskId::claimed(sha256, name)),
-        // Its name would not fit beside that of a source.
+        // A task ID is too short for both a SHA-512 and a source name.
         Digest::Sha512(_) => None,
     }
 }

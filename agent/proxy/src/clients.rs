@@ -1,6 +1,7 @@
-//! Whoever connects to a port: accepted, given a place, and let go. The proxy and the admin port do it alike.
+//! The accept loop and connection limits, shared by the proxy and the admin port.
 //!
-//! [`places`] decides who is served and who goes; [`pulse`] sees whether a client still takes what it is sent.
+//! [`places`] decides which clients are served or evicted. [`pulse`] tracks whether a client is
+//! still reading.
 
 pub mod places;
 pub mod pulse;
@@ -19,7 +20,8 @@ use self::pulse::Watched;
 /// Pause after a failed accept. The usual cause is too few file descriptors, which passes as connections end.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves the clients of a port, each by the task that `begin` makes, until `stop`. Returns those that are not done then.
+/// Spawns the future from `begin` for each client of a port, until `stop`. Returns the connections
+/// that are still open.
 pub async fn serve<F>(
     listener: &TcpListener,
     rules: Rules,
@@ -62,14 +64,14 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     }
 }
 
-/// Tells of a connection that ended in a defect. One that was let go has been told of.
+/// Logs a connection task that panicked. Evictions are logged elsewhere.
 pub(crate) fn report(ended: &JoinError) {
     if !ended.is_cancelled() {
         tracing::error!(error = %ended, "a client's connection ended in a defect");
     }
 }
 
-/// Whether an address is one of loopback, in either notation.
+/// Returns whether `address` is a loopback address, including an IPv4-mapped one.
 pub fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }
@@ -90,7 +92,7 @@ mod tests {
         give_up: Duration::from_secs(1800),
     };
 
-    /// More than the kernel keeps for a client.
+    /// Larger than the kernel's socket buffers.
     const ANSWER: &[u8] = &[0; 32 << 20];
 
     #[tokio::test(start_paused = true)]

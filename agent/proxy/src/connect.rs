@@ -1,4 +1,4 @@
-//! CONNECT: a blind tunnel, or one whose TLS ends here.
+//! Handles CONNECT, with either a blind tunnel or TLS termination.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,31 +25,33 @@ use super::listener::Arrival;
 use super::respond::{self, Fault, Refusal};
 use super::tls::speaks_http2;
 
-/// How long a tunnel's far end may take to accept, as in Dragonfly v1.
+/// Timeout for connecting to a tunnel's target, as in Dragonfly v1.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a tunnel may carry nothing either way. Idle connections of Docker and containerd last a minute or two;
-/// beyond that, one end is gone without a word and would hold its place for ever.
+/// Idle timeout of a tunnel. Docker and containerd keep idle connections for a minute or two. After
+/// much longer, one end has vanished and would hold its slot for ever.
 const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The same once the proxy is told to stop: who keeps a tunnel for later does not keep the agent.
+/// Idle timeout during shutdown, so that an unused tunnel does not delay it.
 const IDLE_AT_STOP: Duration = Duration::from_secs(1);
 
-/// Ports that clients of this machine may tunnel to at named hosts alone: remote shells, mail, plain HTTP, which needs no tunnel,
-/// and what controls a Kubernetes cluster (etcd, API server, kubelet). No registry is there, and a firewall that keeps some
-/// users of the machine from them knows the agent as another user. Everything else they can reach by themselves.
+/// Ports that local clients may tunnel to only on named hosts: remote shells, mail, plain HTTP
+/// (which needs no tunnel) and Kubernetes control (etcd, API server, kubelet). Registries do not
+/// use them, and the agent runs as another user, so a tunnel could bypass per-user firewall rules.
+/// Local clients can reach all other ports directly anyway.
 const PORTS_CLOSED: [u16; 10] = [22, 23, 25, 80, 465, 587, 2379, 2380, 6443, 10250];
 
-/// What a client's connection becomes after a CONNECT.
+/// The use of a client's connection after a CONNECT.
 pub(super) enum Upgrade {
-    /// A blind tunnel to a connection that is open already.
+    /// A blind tunnel to an established connection.
     Tunnel(Link, Tunnel),
-    /// TLS that ends here, for that host.
+    /// TLS termination for this host.
     Hijack(Endpoint),
 }
 
 impl Proxy {
-    /// Answers a CONNECT. The far end of a blind tunnel is reached first, so that a failure can still be said in HTTP.
+    /// Handles a CONNECT. A blind tunnel dials its target first, so that a failure can be reported
+    /// over HTTP.
     pub(super) async fn connect(
         &self,
         mut request: Request<Incoming>,
@@ -98,7 +100,7 @@ impl Proxy {
         }
     }
 
-    /// Goes on with a connection after its CONNECT was answered.
+    /// Takes over a connection once the response to its CONNECT has been sent.
     pub(super) async fn upgraded(
         self: &Arc<Self>,
         (client, upgrade): (OnUpgrade, Upgrade),
@@ -127,7 +129,7 @@ impl Proxy {
     ) where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        // A tunnel is only marked for this where something is hijacked.
+        // Only tunnels to hijacked hosts get here, so `self.hijack` is set.
         let Some(hijack) = &self.hijack else { return };
         match hijack.accept(client, &host).await {
             Ok(client) => {
@@ -159,9 +161,9 @@ impl Proxy {
     }
 }
 
-/// Where a CONNECT wants to go.
+/// Returns the target of a CONNECT.
 fn target(uri: &Uri) -> Result<Endpoint, Refusal> {
-    // A URL has an authority too, and is not what a tunnel is asked for by.
+    // A full URL has an authority too, but is not a valid target.
     let authority = uri
         .authority()
         .filter(|_| uri.scheme().is_none())
@@ -170,7 +172,7 @@ fn target(uri: &Uri) -> Result<Endpoint, Refusal> {
         .map_err(|_| Refusal::Malformed("CONNECT names a host and a port"))
 }
 
-/// The way to what is private to `proxy`, for the targets in `fuzz/`.
+/// Exposes private functions of `proxy` to the targets in `fuzz/`.
 #[cfg(feature = "fuzzing")]
 impl Proxy {
     /// See [`target`].
@@ -178,19 +180,20 @@ impl Proxy {
         target(uri).ok()
     }
 
-    /// Whether a request is passed on, as far as its head tells.
+    /// Returns whether a request passes the framing checks.
     pub fn admits<B: hyper::body::Body>(request: &Request<B>) -> bool {
         super::framing::check(request).is_ok()
     }
 
-    /// A client's bytes as they are watched, and whether a head had both a length and a coding.
+    /// Wraps a client's stream in the head watcher. The closure returns whether a head had both a
+    /// length and a transfer coding.
     pub fn watch<I: AsyncRead>(io: I) -> (impl AsyncRead, impl Fn() -> bool) {
         let (io, twice) = super::framing::heads::watch(io);
         (io, move || twice.was_seen())
     }
 }
 
-/// Copies both ways until both ends are done, or nothing moves any more. Each end is closed as the other closes it.
+/// Copies both ways until both ends have closed or the tunnel is idle. Half-closes are propagated.
 async fn tunnel<I>(client: I, far: Link, passed: &Tunnel, stop: &CancellationToken)
 where
     I: AsyncRead + AsyncWrite + Unpin,
@@ -212,7 +215,7 @@ where
     }
 }
 
-/// When a tunnel last carried something.
+/// The time of a tunnel's last traffic.
 struct Moved {
     start: Instant,
     /// Milliseconds after `start`.
@@ -232,7 +235,7 @@ impl Moved {
         self.last.store(millis, Ordering::Relaxed);
     }
 
-    /// Ends when nothing has moved for so long.
+    /// Completes once the tunnel has been idle for `patience`.
     async fn idle(&self, patience: Duration) {
         loop {
             let last = Duration::from_millis(self.last.load(Ordering::Relaxed));

@@ -1,9 +1,11 @@
-//! Any file that a rule names, or `darter get`: from the swarm, where HTTP lets it be shared.
+//! Serves files from the swarm, where HTTP allows sharing them. A rule or `darter get` selects the
+//! files.
 //!
-//! The source is asked about the file each time, by the client's own words. So nobody gets what the source would not give, and a file
-//! that has changed is another task: its bytes never mix with those of before. `name` says which requests mean the same bytes.
+//! Every request is checked with the source, using the client's own URL and headers. A client
+//! therefore receives only files that the source would serve to it. A changed file is a new task,
+//! so versions never mix. `name` decides which requests share a task.
 //!
-//! Not here: blobs and manifests of registries, which have digests for names (`blob`, `by_digest`).
+//! See `blob` and `by_digest` for registry content, which is named by digest.
 
 mod call;
 mod name;
@@ -37,30 +39,32 @@ use super::range::Wanted;
 use super::respond::{self, Refusal};
 use super::route::is_content;
 
-/// Shorter files come from their source: it has been asked about them already, which costs as much as their bytes.
+/// Shorter files come from their source. Checking them there costs about as much as downloading
+/// them.
 const LENGTH_MIN: u64 = 64 * 1024;
 
-/// Text up to this length comes compressed from a source that offers it so. Longer text is data that many nodes want.
+/// Text up to this length comes from the source if that offers compression. Longer text is usually
+/// data that many nodes need.
 const TEXT_BYTES_MAX: u64 = 64 << 20;
 
-/// Conditions that the source answers itself. The others are about the version that is known here.
+/// Conditional headers left to the source. The others are evaluated against the version known here.
 const CONDITIONS: [HeaderName; 3] = [IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
 
-/// What a client says of its file in the header that marks the request, as a form.
+/// The client's description of its file, form-encoded in the header that marks the request.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Said {
-    /// `filter`: parameters of the URL, separated by `&`, that do not tell files apart.
+    /// `filter`: query parameters, separated by `&`, that do not identify the file.
     filter: Vec<String>,
-    /// Whether a rule of the operator says the same filter.
+    /// Whether an operator's rule has the same filter.
     is_by_rule: bool,
-    /// `identifier`: tells files apart that have the same URL.
+    /// `identifier`: distinguishes files that have the same URL.
     identifier: String,
-    /// `digest`: what the bytes hash to.
+    /// `digest`: the expected hash of the content.
     digest: Option<Digest>,
 }
 
 impl Said {
-    /// A digest, and nothing else.
+    /// Creates a description with only a digest.
     pub(super) fn digest(digest: Digest) -> Self {
         Self {
             digest: Some(digest),
@@ -68,7 +72,7 @@ impl Said {
         }
     }
 
-    /// Takes the mark out of a request that has one.
+    /// Removes and parses the marker header, if present.
     pub(super) fn take(headers: &mut HeaderMap) -> Result<Option<Self>, Refusal> {
         let Some(form) = headers.remove(&FILE_MARK) else {
             return Ok(None);
@@ -82,7 +86,7 @@ impl Said {
                     let digest = value.parse().ok().filter(is_content);
                     said.digest = Some(digest.ok_or(Refusal::Digest)?);
                 }
-                // What a later client says besides.
+                // Ignore fields from newer clients.
                 _ => {}
             }
         }
@@ -90,7 +94,7 @@ impl Said {
     }
 }
 
-/// The names in a filter.
+/// Splits a filter into parameter names.
 fn parameters(filter: &str) -> Vec<String> {
     filter
         .split('&')
@@ -100,8 +104,8 @@ fn parameters(filter: &str) -> Vec<String> {
 }
 
 impl Proxy {
-    /// Answers a GET, without a body, of a file at `source`. `said` is what a client that marks its request tells of it,
-    /// `filter` what the rule does that sent it here.
+    /// Handles a bodiless GET of a file at `source`. `said` comes from the client's marker header,
+    /// and `filter` from the matching rule.
     pub(super) async fn deliver_file(
         &self,
         head: Parts,
@@ -122,7 +126,8 @@ impl Proxy {
         let (length, headers) = match self.authorizer.file(&origin, source).await {
             Verdict::Granted { length, headers } => (Some(length), headers),
             Verdict::Unmeasured { headers } => (None, headers),
-            // Credentials may be good for the client's own request alone: some sign its method and its range.
+            // The credentials may be valid only for the client's exact request: some sign its
+            // method and range.
             Verdict::Refused(answer) if answer.status() == StatusCode::FORBIDDEN => {
                 return self.pass_bare(head).await;
             }
@@ -158,7 +163,8 @@ impl Proxy {
             return self.pass_by(head, Miss::Unsuited).await;
         };
         if task.content().is_some() {
-            // The digest says more than a validator, which some sources name in answers to HEAD alone.
+            // The digest is stronger than a validator, which some sources send only in response to
+            // HEAD.
             origin.version = None;
         }
         match self
@@ -179,7 +185,8 @@ impl Proxy {
         }
     }
 
-    /// Gives a client a file, or the part that it wants, from the swarm. Where its source has to answer, says why.
+    /// Serves a file or a range of it from the swarm. The inner error is the reason the source must
+    /// serve it instead.
     pub(super) async fn try_swarm(
         &self,
         client: &HeaderMap,
@@ -231,7 +238,7 @@ impl Proxy {
         }
     }
 
-    /// Answers with a file of which nobody knows how long it is.
+    /// Serves a file of unknown length.
     async fn deliver_unmeasured(
         &self,
         head: Parts,
@@ -240,7 +247,8 @@ impl Proxy {
         mut headers: HeaderMap,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let mut bytes = self.blobs.clone().open_unmeasured(name, origin);
-        // Without a first byte there are no headers, as from the source itself: until then the source can answer instead.
+        // Hold the headers until the first byte, as the source would. Until then a fallback is
+        // possible.
         let first = match bytes.next().await {
             Some(Err(error)) => {
                 self.left_to_source(&name, &error);
@@ -267,7 +275,7 @@ impl Proxy {
         Ok(answer)
     }
 
-    /// Tells a client where it may see how far its task is.
+    /// Adds a header with the URL of the task's progress.
     pub(super) fn with_progress(
         &self,
         mut answer: Response<AnswerBody>,
@@ -280,14 +288,14 @@ impl Proxy {
         answer
     }
 
-    /// Notes that a source answers a client itself.
+    /// Logs and counts a fallback to the source.
     fn left_to_source(&self, task: &TaskId, error: &PullError) {
         tracing::warn!(%task, error = %chain(error), "the source delivers a file instead");
         self.metrics.fallback(FallbackReason::NoCache);
     }
 }
 
-/// A file that a client may have, as its source describes it.
+/// An authorized file, as described by its source.
 pub(super) struct Found {
     pub(super) task: TaskId,
     pub(super) length: u64,
@@ -295,13 +303,13 @@ pub(super) struct Found {
     pub(super) origin: BlobOrigin,
 }
 
-/// The task of a file about which nobody has said anything but its source.
+/// Returns the task for a file that only its source has described.
 pub(super) fn name(origin: &BlobOrigin, headers: &HeaderMap, length: u64) -> Option<TaskId> {
     name::of(origin, &Said::default(), headers, Some(length))
 }
 
-/// Whether an answer is a page of the web. Its links are relative to where the source has led, so the client has to be led there; and
-/// compressed it is smaller than what the swarm would carry.
+/// Returns whether the response is a web page. Its relative links need the client to follow the
+/// source's redirects itself. It is also smaller compressed than it would be in the swarm.
 fn is_page(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|kind| {
         kind.as_bytes()
@@ -310,7 +318,8 @@ fn is_page(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Whether the source would give this client text in compressed form, which is a fraction of what the swarm would carry.
+/// Returns whether the source would send this client compressed text, which is a fraction of its
+/// size in the swarm.
 fn is_compressed_for(client: &HeaderMap, headers: &HeaderMap) -> bool {
     let has = |headers: &HeaderMap, name, word| {
         name::list(headers, &name).any(|value| value.contains(word))
@@ -321,7 +330,8 @@ fn is_compressed_for(client: &HeaderMap, headers: &HeaderMap) -> bool {
     is_text && has(headers, VARY, "accept-encoding") && has(client, ACCEPT_ENCODING, "gzip")
 }
 
-/// Whether the client's `If-Match` holds (RFC 9110, 13.1.1), if it has one. Where it does not, the source says so.
+/// Returns whether the client's `If-Match` is absent or holds (RFC 9110, 13.1.1). The source
+/// reports a mismatch itself.
 fn is_matched(client: &HeaderMap, headers: &HeaderMap) -> bool {
     let tag = headers
         .get(ETAG)
@@ -336,7 +346,8 @@ fn is_matched(client: &HeaderMap, headers: &HeaderMap) -> bool {
     wanted.peek().is_none() || wanted.any(names)
 }
 
-/// Whether a range that a client asks for is one of the version that there is (RFC 9110, 13.1.5).
+/// Returns whether the client's `If-Range` is absent or matches the current version (RFC 9110,
+/// 13.1.5).
 fn is_of_this_version(client: &HeaderMap, headers: &HeaderMap) -> bool {
     client.get(IF_RANGE).is_none_or(|wanted| {
         let is_tag = wanted.as_bytes().starts_with(b"\"");
@@ -345,7 +356,7 @@ fn is_of_this_version(client: &HeaderMap, headers: &HeaderMap) -> bool {
 }
 
 fn progress(admin: SocketAddr, task: TaskId) -> Option<HeaderValue> {
-    // Who asked is on this host.
+    // The client is on this host.
     let ip = if !admin.ip().is_unspecified() {
         admin.ip()
     } else if admin.is_ipv4() {

@@ -1,4 +1,4 @@
-//! Forgetting what a tag means, because an operator knows better: the next who wants it has its registry asked.
+//! Invalidates a tag at an operator's request, so that the next pull resolves it at the registry.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +12,10 @@ use super::mirror::implied_port;
 use super::route::{self, Route};
 
 impl Proxy {
-    /// Has the cluster forget the tag of an image, `registry.example.org/team/app:1.2`; `false` if that names none.
+    /// Makes the cluster forget the tag of an image such as `registry.example.org/team/app:1.2`.
+    /// Returns `false` if `image` names no tag.
     ///
-    /// The registry may have been asked over HTTP or HTTPS, by another of its names, or through what stands before it.
+    /// This covers HTTP and HTTPS, the registry's other names, and any registry in front of it.
     pub async fn forget_tag(&self, image: &str) -> bool {
         let named = image
             .split_once('/')
@@ -42,7 +43,7 @@ impl Proxy {
     }
 }
 
-/// Where a tag is asked for with this URL; none if it is asked for otherwise.
+/// Returns the repository of a URL that requests a manifest by tag, and `None` for any other URL.
 fn repository(url: &Uri) -> Option<Repository> {
     let Route::Manifest { name, digest: None } = route::route(url.path()) else {
         return None;

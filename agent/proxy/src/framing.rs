@@ -1,8 +1,9 @@
-//! What of a request's head two readers could take for different requests: refused before anything else is decided (S29).
+//! Rejects ambiguous requests before any other processing, to prevent request smuggling (S29).
 //!
-//! Most of it never gets here. The HTTP libraries refuse lengths that differ or are no numbers, a body that is chunked in
-//! HTTP/1.0 or not chunked last, folded lines, and spaces where none belong; in HTTP/2 also a length that its frames do not have,
-//! and every header that speaks of one connection. A length beside chunks they take back; [`heads`] remembers that it was there.
+//! The HTTP libraries already reject most of them: conflicting or non-numeric lengths, chunking in
+//! HTTP/1.0 or as a non-final coding, folded lines and stray whitespace. For HTTP/2 they also
+//! reject connection-specific headers and lengths that do not match the frames. They silently drop
+//! the length of a chunked request, so [`heads`] detects that case.
 
 pub(super) mod heads;
 
@@ -13,19 +14,21 @@ use hyper::body::Body;
 use super::address::Endpoint;
 use super::respond::Refusal;
 
-/// Header fields of a request; more are answered with 431.
+/// Maximum number of header fields in a request. More get a 431.
 pub(super) const HEADERS_MAX: usize = 100;
 
-/// Bytes of a request's line and headers; more are answered with 431. Registry tokens of 8 KiB are seen in the field.
+/// Maximum size of the request line and headers. More gets a 431. Registry tokens of 8 KiB occur in
+/// practice.
 pub(super) const HEADER_BYTES_MAX: usize = 32 * 1024;
 
-/// Whether a connection is not used for another request after this one: its body is told by chunks, or what follows may be of another
-/// protocol. That is not spoken, and programs that ask for it go on without (RFC 9110, 7.8).
+/// Returns whether the connection must close after this request, because its body is chunked or it
+/// asks for an upgrade. Upgrades are not supported, and clients continue without them (RFC 9110,
+/// 7.8).
 pub(super) fn is_last<B>(request: &Request<B>) -> bool {
     request.headers().contains_key(TRANSFER_ENCODING) || request.headers().contains_key(UPGRADE)
 }
 
-/// Makes one header of the cookies that HTTP/2 may send apart and HTTP/1.1 may not (RFC 9113, section 8.2.3).
+/// Joins `Cookie` headers, which HTTP/2 may split but HTTP/1.1 may not (RFC 9113, section 8.2.3).
 pub(super) fn join_cookies(headers: &mut HeaderMap) {
     let crumbs: Vec<&[u8]> = headers
         .get_all(COOKIE)
@@ -35,20 +38,20 @@ pub(super) fn join_cookies(headers: &mut HeaderMap) {
     if crumbs.len() < 2 {
         return;
     }
-    // Values that are one each are one with this between them.
+    // Valid header values stay valid when joined with this separator.
     if let Ok(whole) = HeaderValue::from_bytes(&crumbs.join(&b"; "[..])) {
         headers.insert(COOKIE, whole);
     }
 }
 
-/// Says why a request is none that can be passed on.
+/// Checks that a request is safe to forward.
 pub(super) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
-    // The HTTP/2 library counts bytes alone.
+    // The HTTP/2 library limits only the size of the headers.
     if request.headers().len() > HEADERS_MAX {
         return Err(Refusal::TooManyHeaders);
     }
     host(request.version(), request.headers())?;
-    // HTTP/1.1 has made one of those that are the same, and HTTP/2 goes by the first.
+    // The HTTP/1.1 library merges equal lengths, but the HTTP/2 library just uses the first.
     if request
         .headers()
         .get_all(CONTENT_LENGTH)
@@ -63,7 +66,7 @@ pub(super) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
         .next()
         .is_none_or(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked"));
     if !chunks || codings.next().is_some() {
-        // Passed on without its name, a coding would become a part of the body.
+        // The header is not forwarded, so any other coding would become part of the body.
         return Err(Refusal::Malformed("chunked is the only transfer coding"));
     }
     if *request.method() == Method::CONNECT && !request.body().is_end_stream() {
@@ -72,7 +75,8 @@ pub(super) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// One Host header that could be a host, or is empty (RFC 9112, section 3.2). Older and newer versions may do without.
+/// Requires one valid or empty `Host` header (RFC 9112, section 3.2). Versions other than HTTP/1.1
+/// may omit it.
 fn host(version: Version, headers: &HeaderMap) -> Result<(), Refusal> {
     let mut hosts = headers.get_all(HOST).iter();
     let good = match (hosts.next(), hosts.next()) {

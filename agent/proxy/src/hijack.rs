@@ -1,7 +1,7 @@
-//! TLS that ends here, so that the requests inside can be served by the swarm.
+//! Terminates TLS in tunnels, so that the swarm can serve the requests inside.
 //!
-//! Only for hosts that the operator named. The certificate that is shown is either one that the operator had made for
-//! those hosts, or a leaf that is minted per host from the operator's CA; see [`leaf`].
+//! This applies only to hosts that the operator named. The agent presents either the operator's
+//! certificate for those hosts, or a per-host leaf minted from the operator's CA; see [`leaf`].
 
 pub mod leaf;
 
@@ -17,19 +17,19 @@ use super::tls::{Identity, Pair, TlsError, TlsStream};
 use distrust::Distrust;
 use leaf::{Authority, LeafError};
 
-/// What is hijacked, and with what.
+/// The hosts to hijack and the certificate to use.
 #[derive(Clone)]
 pub struct HijackSettings {
     /// A CA, or a certificate that names the hijacked hosts, with its key.
     pub pair: Pair,
-    /// The hosts whose TLS ends here. None: nothing is hijacked.
+    /// The hosts whose TLS is terminated. An empty list disables hijacking.
     pub hosts: Vec<HostPattern>,
 }
 
-/// Why nothing, or not this connection, can be hijacked.
+/// An error in the hijack settings or in one hijacked connection.
 #[derive(Debug, thiserror::Error)]
 pub enum HijackError {
-    /// Certificate or key are of no use, or the handshake failed; see [`TlsError`] for whose fault it is.
+    /// The certificate or key is unusable, or the handshake failed; see [`TlsError`].
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The CA cannot be used, or a leaf cannot be minted.
@@ -37,7 +37,7 @@ pub enum HijackError {
     Leaf(#[from] LeafError),
 }
 
-/// The hosts whose TLS ends here, and what they are shown.
+/// The hijacked hosts and their certificates.
 pub(super) struct Hijack {
     hosts: Vec<HostPattern>,
     shown: Shown,
@@ -45,14 +45,14 @@ pub(super) struct Hijack {
 }
 
 enum Shown {
-    /// The same certificate whatever the host.
+    /// One certificate for all hosts.
     Certificate(Identity),
     /// A leaf per host.
     Leaves(Box<Authority>),
 }
 
 impl Hijack {
-    /// A certificate that may issue others is taken for a CA.
+    /// Treats the certificate as a CA if it may issue other certificates.
     pub(super) fn new(settings: &HijackSettings) -> Result<Self, HijackError> {
         let shown = match Authority::new(&settings.pair)? {
             Some(authority) => Shown::Leaves(Box::new(authority)),
@@ -65,14 +65,15 @@ impl Hijack {
         })
     }
 
-    /// Whether TLS to that address ends here.
+    /// Returns whether TLS to `address` is terminated here.
     pub(super) fn covers(&self, address: &Endpoint) -> bool {
         self.hosts
             .iter()
             .any(|pattern| address.is_meant_by(pattern))
     }
 
-    /// Takes the handshake of a client whose tunnel leads to `host`. One who does not trust the certificate is told of in the log.
+    /// Accepts the handshake of a client whose tunnel leads to `host`. Logs a warning if the client
+    /// does not trust the certificate.
     pub(super) async fn accept<I>(
         &self,
         io: I,

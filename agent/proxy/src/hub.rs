@@ -1,10 +1,11 @@
-//! A hub of models behind a path: programs that are told `HF_ENDPOINT=http://AGENT/hf` ask the agent in the hub's place, and each
-//! file leaves the hub once for the whole cluster.
+//! Proxies a model hub under a path prefix. With `HF_ENDPOINT=http://AGENT/hf`, the cluster
+//! downloads each file from the hub once.
 //!
-//! The hub is asked about each file for each client, with the client's own token, and names its SHA-256 and its length. The bytes
-//! come from the swarm. No redirect and no hint at another way leaves the agent, since clients would follow it past the swarm.
+//! The agent checks each file with the hub for each client, using the client's token. The hub
+//! reports the SHA-256 and length, and the swarm serves the bytes. Redirects and hints at other
+//! protocols are removed, because clients would follow them and bypass the swarm.
 //!
-//! Not here: how a file is delivered (`file`).
+//! See `file` for how files are served.
 
 mod listing;
 mod seen;
@@ -29,36 +30,37 @@ use super::respond::{Fault, Refusal};
 use super::{Proxy, claim, missed, upstream_request};
 use seen::Seen;
 
-/// What stands before the hub's own paths.
+/// The path prefix of the hub on the agent.
 const PREFIX: &str = "/hf";
 
-/// The file's SHA-256, and its length, where the hub leads to storage of its own.
+/// The file's SHA-256 and length, sent when the hub redirects to its storage.
 const LINKED_TAG: HeaderName = HeaderName::from_static("x-linked-etag");
 const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
 
-/// The commit that a revision stands for.
+/// The commit that a revision resolves to.
 const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
 
-/// Why the hub refuses. Clients go by it.
+/// The hub's reason for a refusal. Clients depend on it.
 const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 
-/// By these clients find the hub's other protocol, which goes past the agent.
+/// Headers that point clients to the hub's other protocol, which bypasses the agent.
 const HINTS: [HeaderName; 3] = [
     LINK,
     HeaderName::from_static("x-xet-hash"),
     HeaderName::from_static("x-xet-refresh-route"),
 ];
 
-/// Clients refuse larger files over plain HTTP, so these go the other way.
+/// Clients refuse larger files over plain HTTP, so those keep their hints.
 const BYTES_MAX: u64 = 50_000_000_000;
 
-/// Redirects within the hub: one for a renamed repository, one for a file without storage of its own.
+/// Maximum number of redirects within the hub. A renamed repository needs one, as does a file
+/// without separate storage.
 const REDIRECTS_MAX: usize = 5;
 
-/// Separates these names from every other use of the hash.
+/// Domain separator for these task names.
 const CONTEXT: &str = "darter: a repository of a hub of models";
 
-/// Where the hub is, and what it has said lately.
+/// The hub's URL and its recent responses.
 #[derive(Debug)]
 pub(super) struct Hub {
     url: Uri,
@@ -69,18 +71,18 @@ pub(super) struct Hub {
 /// A file as the hub describes it to one client.
 #[derive(Clone, Debug)]
 struct File {
-    /// Where the hub has it, after its own redirects.
+    /// The file's URL after redirects within the hub.
     url: Uri,
     length: u64,
     digest: Option<Digest>,
-    /// Whether the URL is that of a commit.
+    /// Whether the URL is pinned to a commit.
     is_fixed: bool,
-    /// For the client.
+    /// The response headers for the client.
     headers: HeaderMap,
 }
 
 impl File {
-    /// What tells this version from others, where the hub names no SHA-256.
+    /// Returns the file's version, for use when the hub reports no SHA-256.
     fn version(&self) -> Option<FileVersion> {
         let tag = self.headers.get(ETAG).filter(|_| self.is_fixed);
         tag.cloned()
@@ -90,7 +92,7 @@ impl File {
 }
 
 impl Hub {
-    /// Checks the URL, whose path stands before the hub's own.
+    /// Validates the URL. Its path is prepended to the hub's paths.
     pub(super) fn new(url: &Uri, when_down: WhenRegistryDown) -> Result<Self, MirrorError> {
         Remote::of(url)?;
         Ok(Self {
@@ -100,7 +102,8 @@ impl Hub {
         })
     }
 
-    /// The task of a file with that digest. Who may write to one repository can claim any digest there, so each is a source of its own.
+    /// Returns the task for a file with this digest. Each repository is a separate source, because
+    /// its writers can claim any digest.
     fn task(&self, file: &Uri, digest: Digest) -> Option<TaskId> {
         let mut source = blake3::Hasher::new_derive_key(CONTEXT);
         source
@@ -109,13 +112,14 @@ impl Hub {
         claim::claimed(digest, &source)
     }
 
-    /// Whether a URL is that of one of its files, as clients name it that ask through a proxy.
+    /// Returns whether `url` is a file on this hub, as requested by clients that use the agent as a
+    /// proxy.
     pub(super) fn has(&self, url: &Uri) -> bool {
         let same = url.scheme() == self.url.scheme() && url.authority() == self.url.authority();
         same && self.is_file(url)
     }
 
-    /// The hub's own path in a URL of its host.
+    /// Returns the path of `url` relative to the hub's base URL.
     fn path<'a>(&self, url: &'a Uri) -> &'a str {
         url.path()
             .strip_prefix(self.url.path().trim_end_matches('/'))
@@ -127,7 +131,7 @@ impl Hub {
         path.contains("/resolve/") && !path.starts_with("/api/")
     }
 
-    /// What a request means that came over `scheme`; none if it is not for the hub.
+    /// Maps a request received over `scheme` to the hub. Returns `None` if it is not for the hub.
     pub(super) fn request(
         &self,
         request: &Request<Incoming>,
@@ -151,7 +155,7 @@ impl Hub {
         .ok();
         let url =
             Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path cannot be asked for"));
-        // Clients ask for the next page of a list by its whole URL.
+        // Clients request the next page of a listing by its absolute URL.
         let here = request
             .headers()
             .get(HOST)
@@ -161,13 +165,13 @@ impl Hub {
     }
 }
 
-/// The repository of a file: what stands before `/resolve/`.
+/// Returns a file's repository: the path before `/resolve/`.
 fn repository(path: &str) -> &str {
     path.split("/resolve/").next().unwrap_or_default()
 }
 
 impl Proxy {
-    /// Answers a request for something of the hub's, whose URL is the hub's.
+    /// Handles a request for `url` on the hub.
     pub(super) async fn ask_hub(
         &self,
         hub: &Hub,
@@ -193,7 +197,7 @@ impl Proxy {
         }
     }
 
-    /// Answers a request for a file. `marked`: the client wants to see how far it is.
+    /// Handles a request for a file. If `marked`, the response includes the progress URL.
     pub(super) async fn hub_file(
         &self,
         hub: &Hub,
@@ -219,7 +223,7 @@ impl Proxy {
         }
         let mut headers = head.headers.clone();
         ask_for_the_file(&mut headers);
-        // The digest says more than a validator.
+        // The digest is stronger than a validator.
         let version = if file.digest.is_some() {
             None
         } else {
@@ -258,7 +262,7 @@ impl Proxy {
         ))
     }
 
-    /// Gives the client a file from wherever the hub leads.
+    /// Serves a file from the hub, following its redirects.
     async fn read_from_hub(
         &self,
         head: &Parts,
@@ -290,7 +294,7 @@ impl Proxy {
                 answer.headers_mut().insert(name, value.clone());
             }
         }
-        // In HTTP/1.0 a body may end with its connection, and one that is cut would look like a whole one.
+        // An HTTP/1.0 body may end with its connection, so a truncated one would look complete.
         *answer.version_mut() = Version::HTTP_11;
         let digest = file.digest.filter(|_| answer.status() == StatusCode::OK);
         let answer = answer.map(|answer| self.counted(answer));
@@ -300,7 +304,7 @@ impl Proxy {
         })
     }
 
-    /// Asks the hub about a file, with the client's own headers.
+    /// Requests a file's metadata from the hub, with the client's headers.
     async fn describe(&self, hub: &Hub, head: &Parts) -> Result<Described, Refusal> {
         let mut question = head.clone();
         question.method = Method::HEAD;
@@ -310,7 +314,7 @@ impl Proxy {
         for _ in 0..=REDIRECTS_MAX {
             let request = Request::from_parts(question.clone(), ProxyBody::empty());
             let answer = match self.exchange(request).await {
-                // Whom the hub has let in keeps what the cluster has.
+                // Clients that the hub authorized earlier can still read the cluster's copy.
                 Err(
                     refusal @ Refusal::Upstream {
                         fault: Fault::Unreachable,
@@ -354,13 +358,13 @@ impl Proxy {
         matches!((self.upstream.origin_of(one), self.upstream.origin_of(other)), (Ok(one), Ok(other)) if one == other)
     }
 
-    /// Gives the client the hub's own words about a file that the swarm cannot have.
+    /// Returns the hub's own response for a file that the swarm cannot serve.
     async fn leave_to_hub(
         &self,
         head: &Parts,
         told: Response<Incoming>,
     ) -> Result<Response<AnswerBody>, Refusal> {
-        // Wrong tokens are counted, and so are requests.
+        // Do not repeat these: the hub counts both bad tokens and requests.
         let is_final = matches!(
             told.status(),
             StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS
@@ -371,7 +375,7 @@ impl Proxy {
             self.pass_bare(head.clone()).await?
         };
         if answer.status() == StatusCode::UNAUTHORIZED {
-            // Clients know a missing repository by its URL where that is the public hub's, and else by this.
+            // Clients detect a missing repository by the public hub's URL, or else by this header.
             answer
                 .headers_mut()
                 .entry(ERROR_CODE)
@@ -381,19 +385,19 @@ impl Proxy {
     }
 }
 
-/// What the hub says about a file.
+/// The hub's response to a metadata request.
 enum Described {
     File(Box<File>),
     Answer(Response<AnswerBody>),
 }
 
-/// Asks for the file itself, and neither for a compressed form nor for what is known about it.
+/// Sets headers that request the raw file rather than a compressed form or its metadata.
 fn ask_for_the_file(headers: &mut HeaderMap) {
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
 }
 
-/// The file that an answer names, if it tells its length and its tag.
+/// Returns the file that a response describes, if it has a length and an entity tag.
 fn file_of(url: &Uri, answer: &HeaderMap) -> Option<File> {
     let linked = answer.get(LINKED_TAG);
     let tag = linked.or_else(|| answer.get(ETAG).filter(|_| !answer.contains_key(LOCATION)))?;
@@ -420,7 +424,7 @@ fn file_of(url: &Uri, answer: &HeaderMap) -> Option<File> {
         HINTS.iter().for_each(|name| drop(headers.remove(name)));
     }
     if linked.is_some() {
-        // The type was that of the redirect.
+        // The content type was that of the redirect.
         headers.insert(
             CONTENT_TYPE,
             HeaderValue::from_static("application/octet-stream"),
@@ -440,7 +444,7 @@ fn file_of(url: &Uri, answer: &HeaderMap) -> Option<File> {
     })
 }
 
-/// The URL of a file in the commit that its revision stands for now.
+/// Returns the file's URL with its revision replaced by `commit`.
 fn at_commit(url: &Uri, commit: &str) -> Option<Uri> {
     let (repository, rest) = url.path().split_once("/resolve/")?;
     let (_, file) = rest
@@ -515,7 +519,7 @@ mod tests {
         );
         assert_eq!(file.url.path(), format!("/org/model/resolve/{commit}/a"));
         assert!(!file.headers.contains_key(LOCATION) && !file.headers.contains_key("x-xet-hash"));
-        // Clients take these no other way.
+        // Clients need the other protocol for files this large.
         let giant = file_of(&url, &answer("50000000001")).unwrap();
         assert!(giant.headers.contains_key("x-xet-hash"));
         assert!(

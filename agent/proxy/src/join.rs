@@ -1,6 +1,7 @@
-//! Equal requests at the same time: the first is sent, the others wait for its answer (request coalescing).
+//! Request coalescing: the first of several identical requests is sent, and the others share its
+//! response.
 //!
-//! An answer is shared only by those who waited while it came. Nothing is kept: whoever comes later asks again.
+//! Responses are not cached. A request that arrives after the response is sent upstream again.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -14,16 +15,18 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use tokio::time::timeout;
 
-/// How long a client waits for the answer to another's request for a manifest or a token: longer than a healthy registry takes. After
-/// that it asks by itself, so that no slow client or stalled answer holds up others.
+/// How long a client waits for another client's manifest or token request; longer than a healthy
+/// registry takes. It then sends its own, so that a slow client or stalled response cannot block
+/// others.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What makes two requests equal, as a hash: no credential is kept in clear.
+/// The coalescing key of a request. It is a hash, so no credentials are stored in clear.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Same([u8; 32]);
 
 impl Same {
-    /// Requests for a manifest: the same URL and method, what is accepted, and who asks.
+    /// Returns the key of a manifest request: its URL, method, accepted types and encodings, and
+    /// credentials.
     pub(super) fn question(head: &Parts) -> Self {
         let mut hasher = started(b"question", head);
         for name in [ACCEPT, ACCEPT_ENCODING] {
@@ -40,7 +43,7 @@ impl Same {
         )
     }
 
-    /// Requests that are the same byte for byte, but for what belongs to their connection and the order of the headers.
+    /// Returns a key over the whole request, ignoring hop-by-hop headers and header order.
     pub(super) fn bytes(head: &Parts) -> Self {
         let mut headers: HeaderMap = head.headers.clone();
         strip_hop_by_hop(&mut headers);
@@ -56,7 +59,7 @@ impl Same {
         Self(*hasher.finalize().as_bytes())
     }
 
-    /// Questions for what a tag means, whoever asks.
+    /// Returns the key of a tag lookup, which is the same for all clients.
     pub(super) fn tag(tag: &TagId, accepts: &Accepts) -> Self {
         let mut hasher = blake3::Hasher::new();
         for part in [b"tag", &tag.as_bytes()[..], accepts.as_bytes()] {
@@ -83,32 +86,33 @@ fn add(hasher: &mut blake3::Hasher, name: &HeaderName, value: &HeaderValue) {
     part_of(hasher, value.as_bytes());
 }
 
-/// Lengths in front, so that no two requests run together to the same bytes.
+/// Adds a length-prefixed part, so that different requests never hash alike.
 fn part_of(hasher: &mut blake3::Hasher, part: &[u8]) {
     hasher
         .update(&(part.len() as u64).to_le_bytes())
         .update(part);
 }
 
-/// What came of a request: something for all who wait, or for the one who asked alone.
+/// The result of a request, and whether it may be shared.
 pub(super) enum Came<T, R> {
-    /// For all.
+    /// Shared with all waiters.
     All(T),
-    /// For one; the others ask for themselves.
+    /// Private to the sender. The waiters send their own requests.
     One(R),
 }
 
-/// Requests that are on their way: as many as clients are waiting, at most.
+/// The pending requests. There is at most one per waiting client.
 pub(super) struct Joins<K, T> {
     flights: Mutex<HashMap<K, Arc<Flight<T>>>>,
     patience: Duration,
 }
 
-/// One of them. Who holds the lock asks; what comes of it is left there: `Some(None)` is nothing for others.
+/// A pending request. The lock holder sends it and stores the result, or `Some(None)` if that is
+/// private.
 type Flight<T> = tokio::sync::Mutex<Option<Option<T>>>;
 
 impl<K: Clone + Eq + Hash, T: Clone> Joins<K, T> {
-    /// Nothing is on its way. Who has waited for `patience` asks by itself.
+    /// Creates an empty set. A waiter sends its own request after `patience`.
     pub(super) fn new(patience: Duration) -> Self {
         Self {
             flights: Mutex::default(),
@@ -121,8 +125,8 @@ impl<K: Clone + Eq + Hash, T: Clone> Joins<K, T> {
         lock(&self.flights).is_empty()
     }
 
-    /// Asks, or waits for what comes of an equal request that is on its way. One that is given up half-way is made by the next
-    /// who waits.
+    /// Runs `ask`, or waits for the result of an identical pending request. If that request is
+    /// cancelled, the next waiter takes over.
     pub(super) async fn join<R>(
         &self,
         same: K,
@@ -141,7 +145,7 @@ impl<K: Clone + Eq + Hash, T: Clone> Joins<K, T> {
             None => {}
         }
         let came = ask.await;
-        // Whoever comes from now on asks again.
+        // Later arrivals send a new request.
         place.end();
         *left = Some(match &came {
             Came::All(answer) => Some(answer.clone()),
@@ -160,7 +164,8 @@ impl<K: Clone + Eq + Hash, T: Clone> Joins<K, T> {
     }
 }
 
-/// A client's place with a request. The request is forgotten when it has been answered or its last client leaves.
+/// A client's handle on a pending request. The request is removed once it completes or its last
+/// client leaves.
 struct Place<'a, K: Eq + Hash, T> {
     joins: &'a Joins<K, T>,
     same: K,
@@ -185,7 +190,7 @@ impl<K: Eq + Hash, T> Place<'_, K, T> {
 
 impl<K: Eq + Hash, T> Drop for Place<'_, K, T> {
     fn drop(&mut self) {
-        // The map's own and this one: counted under the map's lock, so nobody can take another meanwhile.
+        // The two references are the map's and this one. The map's lock prevents new ones.
         self.remove_if(|flight| Arc::strong_count(flight) == 2);
     }
 }
@@ -251,7 +256,7 @@ mod tests {
         ] {
             assert!(Same::question(&other) != same, "{other:?}");
         }
-        // Byte for byte, only the connection's own headers and their order do not count.
+        // The exact key ignores only hop-by-hop headers and header order.
         let same = Same::bytes(&head("GET", url, &alice));
         let mut turned = alice.to_vec();
         turned.reverse();

@@ -1,14 +1,20 @@
-//! The front end: what Docker, containerd, CRI-O and people point their requests at.
+//! The HTTP front end for Docker, containerd, CRI-O and other clients.
 //!
-//! A request goes down this list. `listener` takes the connection; `connect` tunnels, or [`hijack`] ends the TLS inside;
-//! [`mirror`] finds out which registry a bare path means; [`rules`] and `route` decide whether it is a blob that the swarm may
-//! deliver; then `blob` delivers it, or `pass` hands it to the registry untouched, and `missed` notes why. `file` is for files from
-//! elsewhere, `hub` for those of a hub of models, `packages` for those of Python's index. [`tags`] may know what a tag means, and
-//! `outage` what the cluster has while the registry is down. `shared` serves images that need no registry.
-//! `references` names to mirrored clients what the registry names to them,
-//! `challenge` speaks for a registry that is down, and `respond` turns whatever goes wrong into HTTP.
+//! A request passes through these modules in order:
 //!
-//! Not here: how registries are talked to (see `source`), and how blobs come here (see `pull`).
+//! 1. `listener` accepts the connection. `connect` opens a tunnel, or [`hijack`] terminates its
+//!    TLS.
+//! 2. [`mirror`] maps a bare path to a registry.
+//! 3. [`rules`] and `route` decide whether the swarm may serve the request.
+//! 4. `blob` serves it, or `pass` forwards it unchanged and `missed` records why.
+//! 5. `references` rewrites the registry's URLs for mirror clients, and `respond` turns errors into
+//!    HTTP responses.
+//!
+//! `file` serves arbitrary files, `hub` models and `packages` Python packages. `shared` serves
+//! images that need no registry. [`tags`] caches tag lookups. While a registry is down, `outage`
+//! serves its manifests from the cluster and `challenge` replays its challenges.
+//!
+//! See `upstream` for the registry client, and `pull` for how blobs reach this node.
 
 pub mod address;
 pub mod authorize;
@@ -85,33 +91,34 @@ use shared::PartRequest;
 use tags::{TagHomes, TagTtls, Tags};
 use tls::{Identity, Pair, TlsError};
 
-/// What the proxy does, apart from the address that it listens on.
+/// The proxy's settings, apart from its listen address.
 #[derive(Clone)]
 pub struct Settings {
-    /// Makes the listener itself TLS. Docker sends no credentials to a mirror without it, loopback excepted.
+    /// Enables TLS on the listener. Docker sends credentials to a mirror only over TLS or loopback.
     pub tls: Option<Pair>,
-    /// What a request for a bare path means.
+    /// Maps bare paths to registries.
     pub mirror: MirrorSettings,
-    /// The hub of models that stands behind a path.
+    /// The model hub served under `/hf`.
     pub hub: Option<Uri>,
-    /// The index of Python packages that stands behind another.
+    /// The Python package index served under `/pypi`.
     pub index: Option<Uri>,
-    /// Rules for proxied GETs; none: every blob by digest may come from the swarm.
+    /// Rules for proxied GETs. Without rules, the swarm may serve every blob requested by digest.
     pub rules: Vec<Rule>,
-    /// Whose TLS ends here.
+    /// The hosts whose TLS is terminated here.
     pub hijack: Option<HijackSettings>,
-    /// Registries that the operator named. With the mirrored one, the hijacked ones and the targets of rules they are
-    /// all that clients can reach where the proxy does not listen on loopback.
+    /// Registries that the operator named. If the proxy does not listen on loopback, clients can
+    /// reach only these, the mirrored and hijacked hosts, and the targets of rules.
     pub registries: Vec<HostPattern>,
-    /// Whether clients are asked for their credentials in the place of a registry that is down.
+    /// The outage policy. It also decides whether challenges are replayed for a registry that is
+    /// down.
     pub when_registry_down: WhenRegistryDown,
-    /// Where clients may see how far a file is.
+    /// The admin address, where clients can follow a file's progress.
     pub admin: Option<SocketAddr>,
-    /// How long clients may finish once the proxy is told to stop.
+    /// How long clients have to finish at shutdown.
     pub drain: Duration,
 }
 
-/// Which part of the settings is of no use. The operator's mistake; nothing started.
+/// An invalid setting. The proxy has not started.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
     /// The listener's own certificate.
@@ -120,7 +127,7 @@ pub enum ProxyError {
     /// The mirrored registry.
     #[error("the registry mirror")]
     Mirror(#[from] MirrorError),
-    /// The hub of models, or the index of packages.
+    /// The model hub or the package index.
     #[error("endpoints: {0}")]
     Endpoint(#[source] MirrorError),
     /// The hijack certificate.
@@ -138,7 +145,7 @@ pub struct Proxy {
     hijack: Option<Hijack>,
     /// Hosts that clients may reach from anywhere.
     named: Vec<HostPattern>,
-    /// Turns for requests over HTTP/2.
+    /// Limits the number of concurrent HTTP/2 requests.
     streams: Arc<Semaphore>,
     upstream: Arc<Upstream>,
     authorizer: Authorizer,
@@ -152,20 +159,20 @@ pub struct Proxy {
     drain: Duration,
 }
 
-/// What a request asks for.
+/// The target of a request.
 enum Asked {
-    /// What a URL says.
+    /// An absolute URL.
     Url(Uri),
-    /// A path, of a registry that is mirrored.
+    /// A path on a mirrored registry.
     Mirrored(Mirrored),
-    /// A path, of the hub.
+    /// A path on the model hub.
     Hub(Mirrored),
-    /// A path, of the index of packages.
+    /// A path on the package index.
     Index(Mirrored),
 }
 
 impl Asked {
-    /// The registry that the client means, also where another is asked in its place.
+    /// Returns the registry that the client means, even if another one is contacted instead.
     fn registry(&self) -> Option<String> {
         match self {
             Self::Url(url) => url.authority().map(ToString::to_string),
@@ -174,7 +181,7 @@ impl Asked {
         }
     }
 
-    /// The absolute URL, with the host that the agent is to talk to.
+    /// Returns the absolute upstream URL.
     fn url(&self) -> &Uri {
         match self {
             Self::Url(url) => url,
@@ -184,10 +191,10 @@ impl Asked {
 }
 
 impl Proxy {
-    /// Checks the settings.
+    /// Creates a proxy.
     ///
     /// # Errors
-    /// At the first setting that is of no use.
+    /// If a setting is invalid.
     pub fn new(
         settings: &Settings,
         upstream: Arc<Upstream>,
@@ -246,7 +253,8 @@ impl Proxy {
         })
     }
 
-    /// Shares with others what tags mean, and lets one answer serve more than one client for as long as `ttls` say.
+    /// Shares tag lookups with other members, and reuses them across clients for the times in
+    /// `ttls`.
     #[must_use]
     pub fn with_tags(self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
         Self {
@@ -255,7 +263,7 @@ impl Proxy {
         }
     }
 
-    /// Tells `images` what clients pull, and serves shared repositories from it.
+    /// Reports clients' pulls to `images`, and serves shared repositories from it.
     #[must_use]
     pub fn with_images(self, images: Arc<Images>) -> Self {
         Self {
@@ -264,7 +272,7 @@ impl Proxy {
         }
     }
 
-    /// Answers one request, whatever happens.
+    /// Handles one request, turning any error into a response.
     async fn handle(&self, request: Request<Incoming>, arrival: &Arrival) -> Response<AnswerBody> {
         if !arrival.is_own() {
             self.metrics.misses.ask();
@@ -309,7 +317,7 @@ impl Proxy {
         }
         let mut decision = self.decide(request.method(), &asked);
         if request.method() == Method::HEAD {
-            // Rules are about GETs; what a GET would be told, a HEAD may be told.
+            // Rules match only GETs, but a HEAD may see whatever the GET would.
             decision.blobs = self.decide(&Method::GET, &asked).blobs;
         }
         if said.is_some() {
@@ -323,7 +331,8 @@ impl Proxy {
         self.tell_host(subject, &registry, url.path());
         let first = First::of(request.method(), request.headers(), &registry, url.path());
         let path = url.path().to_owned();
-        // Only a registry that the operator named is believed about its images, and a query may change what it answers.
+        // Only a registry that the operator named is trusted about its images. A query may change
+        // its response.
         let meant = asked
             .registry()
             .filter(|_| self.is_named(&registry) && url.query().is_none());
@@ -356,7 +365,7 @@ impl Proxy {
         }
     }
 
-    /// Gets what `url` stands for, from the swarm if it may answer a GET of it.
+    /// Fetches `url`, from the swarm if `decision` allows.
     async fn fetch(
         &self,
         request: Request<Incoming>,
@@ -378,7 +387,7 @@ impl Proxy {
                     .await
             }
             Route::Blob { .. } if gets && bare => self.pass_by(head, decision.miss()).await,
-            // A query may hold a credential, which the authorizer would not know of.
+            // A query may contain credentials that the authorizer would miss.
             Route::Manifest {
                 name,
                 digest: Some(digest),
@@ -416,7 +425,7 @@ impl Proxy {
                 digest: Some(digest),
             } if head.method == Method::DELETE => {
                 let answer = self.pass(upstream_request(head, body)).await;
-                // Whatever became of it: the registry is asked again.
+                // Invalidate the cached grants whether or not the deletion succeeded.
                 self.authorizer
                     .forget(&Repository { registry, name }, &digest);
                 answer
@@ -444,7 +453,7 @@ impl Proxy {
         }
     }
 
-    /// Passes on what gives a tag another meaning, or none.
+    /// Forwards a request that moves or deletes a tag.
     async fn change_tag(
         &self,
         head: Parts,
@@ -452,7 +461,8 @@ impl Proxy {
         repository: Repository,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let tag = route::tag(head.uri.path()).map(str::to_owned);
-        // Before, since nobody may be there any more afterwards; and whatever became of it.
+        // Invalidate before, in case the client disconnects, and again afterwards whatever the
+        // result.
         if let Some(tag) = &tag {
             self.tags.forget(&repository, tag).await;
         }
@@ -498,7 +508,7 @@ impl Proxy {
         }
     }
 
-    /// What a path means that programs are pointed at by a variable of theirs.
+    /// Maps a path under `/hf` or `/pypi` to its endpoint.
     fn endpoint(
         &self,
         request: &Request<Incoming>,
@@ -530,8 +540,10 @@ impl Proxy {
         }
     }
 
-    /// Whether a client may reach a URL's host through this proxy; the dial filter still judges the address. Returns
-    /// the registry's name, `scheme://host:port`: what one host says over HTTP is no word of the one behind HTTPS.
+    /// Checks that the client may reach the URL's host. The dial filter still checks the address.
+    ///
+    /// Returns the registry's name as `scheme://host:port`. The scheme is included because a
+    /// response over HTTP proves nothing about the HTTPS server.
     fn reachable(&self, url: &Uri, arrival: &Arrival) -> Result<String, Refusal> {
         let (Some(scheme), Some(authority)) = (url.scheme(), url.authority()) else {
             return Err(Refusal::Malformed("the URL names no host"));
@@ -547,7 +559,7 @@ impl Proxy {
         })
     }
 
-    /// Whether the operator named the address.
+    /// Returns whether the operator named the address.
     fn names(&self, address: &Endpoint) -> bool {
         self.named
             .iter()
@@ -555,13 +567,14 @@ impl Proxy {
     }
 }
 
-/// The URL of a request inside a tunnel whose TLS ended here. It must be for the host that the tunnel leads to: the
-/// certificate was that host's, and so is the policy that let the tunnel be made.
+/// Returns the URL of a request inside a hijacked tunnel. The request must be for the tunnel's
+/// host, because the certificate and the access check cover only that host.
 fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, Refusal> {
     let same = |text: &str| {
         Endpoint::parse(text, Some(implied_port(&Scheme::HTTPS))).is_ok_and(|it| it == *tunnel)
     };
-    // HTTP/1.1 has a Host and may have a URL, HTTP/2 the reverse; whatever there is has to be the tunnel's (RFC 9113, 8.3.1).
+    // HTTP/1.1 requires a `Host` and allows a URL; HTTP/2 is the reverse. Each one present must
+    // match the tunnel (RFC 9113, 8.3.1).
     let mut hosts = request.headers().get_all(HOST).iter();
     let mut parts = request.uri().clone().into_parts();
     let named = match (hosts.next(), hosts.next()) {
@@ -584,7 +597,7 @@ fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, 
             host: tunnel.to_string(),
         });
     }
-    // HTTP/2 sends the path by itself, with whatever it begins.
+    // HTTP/2 sends the path separately, so it can begin with any character.
     if !request.uri().path().starts_with('/') {
         return Err(Refusal::Malformed("a request inside a tunnel has a path"));
     }
@@ -598,7 +611,7 @@ fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, 
     Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path cannot be asked for"))
 }
 
-/// A client's request on its way to where its URL says.
+/// Converts a client's request for forwarding to its URL.
 fn upstream_request(head: Parts, body: Incoming) -> Request<ProxyBody> {
     Request::from_parts(head, body::sent(body))
 }

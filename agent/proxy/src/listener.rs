@@ -1,9 +1,7 @@
-//! Client connections: how many, how long, and how they end.
+//! Client connections: limits, timeouts and shutdown.
 //!
-//! A connection is one task from its first byte to its last, the tunnel that a CONNECT turns it into included, so all
-//! of them are owned here and none outlives [`Proxy::serve`].
-//!
-//! HTTP/1.1 is served here, HTTP/2 in [`http2`].
+//! Each connection runs as one task, including any tunnel that a CONNECT turns it into. This module
+//! owns all of these tasks, so none outlives [`Proxy::serve`].
 
 mod http2;
 mod unread;
@@ -38,76 +36,79 @@ use crate::clients::places::Rules;
 use crate::clients::pulse::{Pulse, Watched};
 use crate::clients::{self, is_loopback};
 
-/// Connections at a time, tunnels included. A thousand clients is what the memory budget is for; the next ones wait, which a client
-/// sees as a slow answer. As many requests over HTTP/2 are answered at a time.
+/// Maximum number of connections, including tunnels, and also of concurrent HTTP/2 requests. The
+/// memory budget covers a thousand clients. Further clients wait and see a slow response.
 pub(super) const CONNECTIONS_MAX: usize = 1024;
 
-/// Who has a place. A client that reads nothing keeps its own for as long as nobody needs it: container runtimes stop reading a layer
-/// while they unpack others, which takes a minute now and then. Half an hour is longer than any of them is away.
+/// The proxy's connection limits. A client that stops reading keeps its slot while no other client
+/// needs it: runtimes pause one layer while they unpack others, sometimes for a minute. None pauses
+/// for half an hour.
 const PLACES: Rules = Rules {
     places: CONNECTIONS_MAX,
-    // Many machines may be behind one address, and have all that they need unless others come.
+    // Many machines may share one address, so it may use most of the slots.
     per_address: CONNECTIONS_MAX / 4 * 3,
     idle: Pulse::refuses,
     patience: Duration::from_secs(90),
     give_up: Duration::from_secs(30 * 60),
 };
 
-/// How long a client may take for the headers of its first request. A client that connects has something to ask.
+/// Timeout for the headers of the first request, which clients send right after connecting.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a connection may be idle between requests, the next headers included. Longer than the pauses that Docker
-/// and containerd make within a pull.
+/// Idle timeout between requests, including the next headers. It exceeds the pauses that Docker and
+/// containerd make within a pull.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Read and write buffer of a connection: with [`CONNECTIONS_MAX`] of them 64 MiB, if every client is slow at once.
+/// Buffer size of a connection. [`CONNECTIONS_MAX`] buffers take 64 MiB if every client is slow at
+/// once.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
-/// How long a connection may take to close that has nothing more to do.
+/// Timeout for closing an idle connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where a request came from.
+/// The connection that a request arrived on.
 #[derive(Clone)]
 pub(super) struct Arrival {
-    /// Whether client and listener are both on loopback, so that whoever asks is on this machine.
+    /// Whether client and listener are both on loopback, so the client is on this machine.
     pub(super) trusted: bool,
-    /// Whether the client came over loopback, as a web page of somebody else's may, too.
+    /// Whether the client connected over loopback. A hostile web page can do that too.
     pub(super) local: bool,
-    /// Whether the client reads.
+    /// Tracks whether the client is reading.
     pub(super) pulse: Pulse,
-    /// The registry that the listener mirrors; none: the one of [`super::Settings`].
+    /// The registry that this listener mirrors, or `None` for the one in [`super::Settings`].
     pub(super) remote: Option<Arc<Remote>>,
-    /// Whether the listener is for models and packages, and nothing else.
+    /// Whether the listener serves only models and packages.
     pub(super) endpoints_alone: bool,
-    /// Where the tunnel leads that this request came out of.
+    /// The target of the hijacked tunnel that carried the request.
     pub(super) hijacked: Option<Endpoint>,
-    /// Where to leave what the connection is to become. None inside a tunnel: tunnels are not nested.
+    /// The slot for a CONNECT upgrade. `None` inside a tunnel, because tunnels cannot be nested.
     pub(super) upgrade: Option<UpgradeSlot>,
 }
 
 impl Arrival {
-    /// Whether models and packages are there for this client: who else may use this host's way to them, the operator says.
+    /// Returns whether the client may request models and packages. Remote clients need the listener
+    /// that the operator opened for this.
     pub(super) fn may_ask_endpoints(&self) -> bool {
         self.trusted || self.endpoints_alone
     }
 
-    /// Whether this process is the client.
+    /// Returns whether the client is this process.
     pub(super) fn is_own(&self) -> bool {
         self.trusted && !self.local
     }
 }
 
-/// What a listener is for.
+/// The role of a listener.
 pub enum Port {
-    /// Everything that [`super::Settings`] say.
+    /// Serves everything in [`super::Settings`].
     Proxy,
-    /// The same, as the mirror of another registry.
+    /// Serves the same, but mirrors another registry.
     Mirror(Remote),
-    /// Models and packages alone, for programs that a variable of theirs points here.
+    /// Serves only models and packages, for programs pointed here by an environment variable.
     Endpoints,
 }
 
-/// What a connection becomes when HTTP is done with it; a request's handler leaves it, the connection's task takes it.
+/// Passes a CONNECT upgrade from the request handler to the connection's task.
 #[derive(Clone, Default)]
 pub(super) struct UpgradeSlot(Arc<Mutex<Option<(OnUpgrade, Upgrade)>>>);
 
@@ -122,7 +123,8 @@ impl UpgradeSlot {
 }
 
 impl Proxy {
-    /// Serves clients until `stop`, then lets them finish for as long as the settings say and cuts the rest.
+    /// Serves clients until `stop`, then drains connections for the configured time and closes the
+    /// rest.
     pub fn serve(
         self: Arc<Self>,
         listener: TcpListener,
@@ -172,7 +174,8 @@ impl Proxy {
         })
     }
 
-    /// Serves a client within this process, as one on this host, until it ends or `stop` lets its last request finish.
+    /// Serves an in-process client with the rights of a local one. After `stop`, its current
+    /// request may finish.
     pub fn serve_own(
         self: Arc<Self>,
         client: DuplexStream,
@@ -199,7 +202,7 @@ impl Proxy {
         arrival: Arrival,
         stop: &CancellationToken,
     ) {
-        // Answers are written as they come; waiting for more to send would delay the first byte of a blob.
+        // Nagle's algorithm would delay the first byte of a blob.
         let _ = stream.get_ref().set_nodelay(true);
         match &self.tls {
             None => self.client(stream, arrival, stop).await,
@@ -229,7 +232,8 @@ impl Proxy {
         }
     }
 
-    /// Answers the requests of a connection until it ends, is upgraded, or `stop` lets the last one finish.
+    /// Serves HTTP/1 requests until the connection ends or is upgraded. After `stop`, the current
+    /// request may finish.
     pub(super) async fn requests<I>(
         self: &Arc<Self>,
         io: I,
@@ -281,8 +285,9 @@ impl Proxy {
     }
 }
 
-/// hyper has one timeout for a request's headers and runs it while a connection is idle as well. This timer tells the
-/// two apart: it asks for a new sleep per request, the first of which is taken as it is and the later ones as idle time.
+/// A timer that separates the header timeout from the idle timeout, which hyper treats as one.
+/// hyper starts one sleep per request. The first is left unchanged, and later ones are extended to
+/// the idle timeout.
 #[derive(Clone, Default)]
 struct Patience(Arc<AtomicBool>);
 

@@ -1,5 +1,6 @@
-//! Registry-mirror mode: a client asks for a path only. Which registry it means is said by the parameter `ns` that containerd
-//! adds, by the port that it came to, or by the configuration. Another registry may stand before that one (`via`).
+//! Registry mirror mode, in which a request has only a path. The registry comes from containerd's
+//! `ns` parameter, the listener's port or the configuration. Another registry may be in front of it
+//! (`via`).
 
 use std::borrow::Cow;
 use std::str::FromStr;
@@ -14,39 +15,41 @@ use super::address::{AddressError, Endpoint, HUB};
 use super::listener::Arrival;
 use super::respond::Refusal;
 
-/// Where the distribution specification has a registry's resources.
+/// The API root in the distribution specification.
 const API: &str = "/v2";
 
 /// The parameter that names a registry.
 const NAMESPACE: &str = "ns=";
 
-/// What the mirror stands for.
+/// The mirror's settings.
 #[derive(Clone, Debug)]
 pub struct MirrorSettings {
-    /// Scheme and host of the registry that is meant where the client names none, `https://index.docker.io` say. `None`
-    /// refuses such requests.
+    /// The registry for requests that name none, such as `https://index.docker.io`. `None` refuses
+    /// these requests.
     pub remote: Option<String>,
-    /// Whether the operator chose `remote`. If not, only docker is served with it: docker asks its mirrors for the hub's images
-    /// alone, while others may mean any registry, and would send its credentials to the hub.
+    /// Whether the operator set `remote`. The default applies only to Docker, which uses mirrors
+    /// only for Docker Hub. Other clients may mean any registry, and would leak its credentials to
+    /// Docker Hub.
     pub chosen: bool,
     /// Keeps mirrored blobs out of the swarm.
     pub direct: bool,
-    /// Registries that stand before others, by each name of the other. The URL's path takes the place of `/v2`.
+    /// Registries in front of others, keyed by each name of the one behind. The URL's path replaces
+    /// `/v2`.
     pub via: Vec<(HostPattern, Uri)>,
-    /// What clients on loopback may call this machine.
+    /// The host names that loopback clients may use for this machine.
     pub names: Names,
 }
 
-/// Why there is nothing to mirror. The operator's mistake; nothing started.
+/// An invalid URL for a mirrored registry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MirrorError {
     /// Not a URL with scheme http or https.
     #[error("the mirrored registry is written https://host[:port]")]
     Url,
-    /// There is more than scheme and host.
+    /// The URL has more than a scheme and a host.
     #[error("the mirrored registry's URL has a path, a query or a user")]
     More,
-    /// The host is none.
+    /// The host is invalid.
     #[error("the mirrored registry's host")]
     Host(#[from] AddressError),
 }
@@ -85,7 +88,7 @@ impl Remote {
         }
         let host = Endpoint::parse(authority.as_str(), Some(implied_port(scheme)))?;
         if host.host() == HUB[0] {
-            // People write the name that its images have.
+            // Users write the name from image references, which is not the API host.
             return Self::hub(host.port());
         }
         Ok(Self {
@@ -101,7 +104,7 @@ impl Remote {
         })
     }
 
-    /// Its host and port, as something that the operator named.
+    /// Returns a pattern for its host and port, for the list of named registries.
     #[must_use]
     pub fn pattern(&self) -> HostPattern {
         self.host.pattern()
@@ -112,16 +115,16 @@ impl Remote {
     }
 }
 
-/// A registry that stands before another.
+/// A registry in front of another.
 #[derive(Debug)]
 struct Via {
     of: HostPattern,
     remote: Remote,
-    /// What takes the place of [`API`].
+    /// The path that replaces [`API`].
     folder: String,
 }
 
-/// What requests for a path mean.
+/// Maps bare paths to registry URLs.
 #[derive(Debug)]
 pub(super) struct Mirror {
     remote: Option<Remote>,
@@ -132,14 +135,14 @@ pub(super) struct Mirror {
     pub(super) direct: bool,
 }
 
-/// A request for a path, as a registry is asked.
+/// A bare path mapped to its upstream URL.
 #[derive(Debug)]
 pub(super) struct Mirrored {
-    /// Absolute, and without the parameter that chose the registry.
+    /// The absolute URL, without the `ns` parameter.
     pub(super) url: Uri,
-    /// The registry that is meant, before `via`.
+    /// The registry that the client means, before `via` is applied.
     pub(super) registry: Option<String>,
-    /// What the client says in the place of `folder`.
+    /// The client's path prefix that maps to `folder`.
     prefix: String,
     folder: String,
     /// The registry as the client named it.
@@ -147,7 +150,7 @@ pub(super) struct Mirrored {
 }
 
 impl Mirrored {
-    /// A request for something below `folder`, which clients know as `prefix`.
+    /// Creates a request under the upstream path `folder`, which clients see as `prefix`.
     pub(super) fn below(prefix: String, url: Uri, folder: &str) -> Self {
         Self {
             url,
@@ -158,7 +161,8 @@ impl Mirrored {
         }
     }
 
-    /// The scheme and the host by which the client knows this agent, if it asked for something below another folder.
+    /// Returns the agent's scheme and host as the client sees them, if the prefix is an absolute
+    /// URL.
     pub(super) fn here(&self) -> &str {
         let host = self.prefix.find("://").map_or(0, |at| at + 3);
         let end = self.prefix[host..]
@@ -167,8 +171,8 @@ impl Mirrored {
         &self.prefix[..end]
     }
 
-    /// What the client has to ask this agent for to get `url` of the same registry; none if it cannot. A parameter `ns` of the
-    /// registry's own would name another one here.
+    /// Maps `url` on the same registry back to a URL on this agent, if possible. A URL with its own
+    /// `ns` parameter cannot be mapped, because the agent would read it as another registry.
     pub(super) fn back(&self, url: &Uri) -> Option<String> {
         if url.query().is_some_and(|query| {
             query
@@ -196,7 +200,7 @@ impl Mirrored {
 }
 
 impl Mirror {
-    /// Checks the settings.
+    /// Validates the settings.
     pub(super) fn new(settings: &MirrorSettings) -> Result<Self, MirrorError> {
         let via = settings.via.iter().map(|(of, url)| {
             let folder = url.path().trim_end_matches('/').to_owned();
@@ -215,7 +219,7 @@ impl Mirror {
         })
     }
 
-    /// The registries of the settings, as something that the operator named.
+    /// Returns patterns for the configured registries, for the list of named registries.
     pub(super) fn patterns(&self) -> impl Iterator<Item = HostPattern> {
         let remotes = self
             .remote
@@ -224,7 +228,7 @@ impl Mirror {
         remotes.map(Remote::pattern)
     }
 
-    /// What a client's request for a path means.
+    /// Checks the `Host` header and maps the request to its registry.
     pub(super) fn request(
         &self,
         uri: &Uri,
@@ -235,8 +239,8 @@ impl Mirror {
         self.meant(uri, headers, arrival.remote.as_deref())
     }
 
-    /// Whether a client may call this machine as it does. From other hosts nobody gets here what he could not ask the registry for as
-    /// well.
+    /// Checks that a loopback client uses a known name for this machine. Remote clients are exempt,
+    /// because they get nothing here that they could not request from the registry.
     pub(super) fn check_name(&self, headers: &HeaderMap, arrival: &Arrival) -> Result<(), Refusal> {
         if arrival.local && !self.names.are_in(headers) {
             Err(Refusal::Renamed)
@@ -245,7 +249,8 @@ impl Mirror {
         }
     }
 
-    /// `listener` is the registry of the port that the request came to, if that has one of its own.
+    /// Maps a path to its registry. `listener` is the registry of the request's port, if that has
+    /// its own.
     pub(super) fn meant(
         &self,
         uri: &Uri,
@@ -258,7 +263,7 @@ impl Mirror {
             .map_or(&[][..], HeaderValue::as_bytes);
         let docker = client.starts_with(b"docker/");
         let registry = match &namespace {
-            // `docker build` says the builder's name alone.
+            // `docker build` sends only the builder's name.
             Some(namespace) => self.named(namespace, docker || client.starts_with(b"buildkit/"))?,
             None => {
                 let remote = self.remote.as_ref().filter(|_| self.chosen || docker);
@@ -308,7 +313,8 @@ impl Mirror {
                 host,
             });
         }
-        // What docker gets of a mirror is what stands in for its hub, whether it says so (since version 29) or not.
+        // Docker treats its mirror as a replacement for Docker Hub, whether or not it sends `ns`
+        // (since version 29).
         let stands_in =
             docker && self.chosen && !self.via.iter().any(|via| host.is_meant_by(&via.of));
         match self
@@ -322,7 +328,8 @@ impl Mirror {
     }
 }
 
-/// A path below another folder than [`API`]. The API's own root is asked at the registry's, whatever is below it.
+/// Moves a path from [`API`] to `folder`. The API root maps to the registry's own root, ignoring
+/// the rest of `folder`.
 fn placed(path: &str, folder: &str) -> String {
     match path.strip_prefix(API) {
         Some("" | "/") if folder != API => {
@@ -336,13 +343,13 @@ fn placed(path: &str, folder: &str) -> String {
     }
 }
 
-/// The port that a scheme implies.
+/// Returns the default port of a scheme.
 pub(super) fn implied_port(scheme: &Scheme) -> u16 {
     if *scheme == Scheme::HTTPS { 443 } else { 80 }
 }
 
-/// Takes the parameter `ns` out of a query and leaves it, and the rest, as the client wrote them. It may stand there twice: a client
-/// may add it to a URL that it was told with it.
+/// Splits the `ns` parameter from a query, without decoding either. It may occur twice, because a
+/// client may append it to a URL that already has it.
 fn split_namespace(query: &str) -> Result<(Option<String>, String), Refusal> {
     let mut namespace = None;
     let mut rest = Vec::new();
@@ -360,7 +367,7 @@ fn split_namespace(query: &str) -> Result<(Option<String>, String), Refusal> {
     Ok((namespace, rest.join("&")))
 }
 
-/// Undoes percent-encoding once; a port's colon may come as `%3A`.
+/// Percent-decodes once; a port's colon may arrive as `%3A`.
 fn unescape(text: &str) -> Option<String> {
     percent_decode_str(text)
         .decode_utf8()
@@ -376,7 +383,7 @@ mod tests {
 
     const CONTAINERD: &str = "containerd/v2.1.4";
     const DOCKER: &str = "docker/29.1.0 go/go1.25.1 os/linux arch/amd64 containerd-client/2.1.4";
-    /// What docker's own builder sends, and every other.
+    /// The user agent of all BuildKit builders, including Docker's.
     const BUILDER: &str = "buildkit/v0.32";
 
     fn mirror(remote: &str, chosen: bool, via: &[(&str, &str)]) -> Mirror {

@@ -1,7 +1,7 @@
-//! What becomes of a request that the swarm does nothing for: it is noted once, where its answer is known, for `darter status` and
-//! `darter why`.
+//! Records requests that the swarm did not serve, for `darter status` and `darter why`.
 //!
-//! Whoever leaves a request to its source marks the answer with the reason.
+//! A handler that leaves a request to its source marks the response with the reason. The miss is
+//! recorded once, when the response is known.
 
 use std::sync::Arc;
 
@@ -22,24 +22,25 @@ use super::body::{self, AnswerBody};
 use super::respond::Refusal;
 use super::route::{self, Route};
 
-/// What stands for the registry where a request names none.
+/// The placeholder for a request that names no registry.
 const UNNAMED: &str = "a registry without a name";
 
-/// The mark of an answer that the swarm had no part in.
+/// Marks a response that bypassed the swarm.
 #[derive(Clone)]
 struct Mark(Miss, Arc<str>);
 
-/// A request as it is told of.
+/// The description of a request in a miss record.
 pub(super) struct Subject {
     asked: Asked,
-    /// Whether an error of the source may tell why a pull fails. That a blob is yet to be pushed does not.
+    /// Whether an error from the source may explain a failed pull. A HEAD of a blob before its push
+    /// does not.
     is_pull: bool,
-    /// Whether the client has shown credentials. Without them it is asked for some first.
+    /// Whether the client sent credentials. Without them, a 401 is only a challenge.
     is_known: bool,
 }
 
 impl Subject {
-    /// A request as it came, while nobody knows for whom it is.
+    /// Describes a request before its upstream host is resolved.
     pub(super) fn of<B>(request: &Request<B>) -> Self {
         let host = request
             .uri()
@@ -64,7 +65,7 @@ impl Subject {
     }
 }
 
-/// Marks an answer.
+/// Marks a response with the reason for the miss.
 pub(super) fn marked(
     mut answer: Response<AnswerBody>,
     miss: Miss,
@@ -75,7 +76,7 @@ pub(super) fn marked(
 }
 
 impl Proxy {
-    /// Leaves a GET without a body to its source.
+    /// Forwards a bodiless GET to its source and marks it as a miss.
     pub(super) async fn pass_by(
         &self,
         head: Parts,
@@ -84,7 +85,7 @@ impl Proxy {
         Ok(marked(self.pass_bare(head).await?, miss, ""))
     }
 
-    /// Says for which registry or host a request is, `scheme://host:port`.
+    /// Fills in the request's host and name. `registry` is `scheme://host:port`.
     pub(super) fn tell_host(&self, subject: &mut Subject, registry: &str, path: &str) {
         let Some((scheme, address)) = registry.split_once("://") else {
             return;
@@ -121,7 +122,8 @@ impl Proxy {
         };
     }
 
-    /// Remembers how a client calls the manifest that it is given: by its tag, or by a digest that nothing else is known of.
+    /// Records the client's name for a served manifest: its tag, or its digest if no other name is
+    /// known.
     pub(super) fn name_manifest(
         &self,
         subject: &Subject,
@@ -146,7 +148,7 @@ impl Proxy {
         }
     }
 
-    /// Remembers which blobs a manifest lists, and which manifests an index does.
+    /// Records the blobs of a manifest, or the manifests of an index.
     pub(super) fn name_parts(&self, digest: Digest, manifest: &[u8]) {
         let Some(names) = self.blobs.names() else {
             return;
@@ -162,7 +164,7 @@ impl Proxy {
         names.list(digest, parts.filter_map(|part| part.digest.parse().ok()));
     }
 
-    /// Notes an answer that the swarm had no part in, or with which a source refuses.
+    /// Records a response that bypassed the swarm, or a refusal from the source.
     pub(super) fn note_answer(
         &self,
         subject: &Subject,
@@ -197,7 +199,7 @@ impl Proxy {
         })
     }
 
-    /// Notes a request that fails here, unless the client alone can do something about it.
+    /// Records a request that failed here, unless only the client can fix it.
     pub(super) fn note_refusal(&self, subject: &Subject, refusal: &Refusal) {
         let (miss, detail) = match refusal {
             Refusal::Unnamed | Refusal::Renamed => (Miss::Refused, refusal.to_string()),

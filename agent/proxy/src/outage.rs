@@ -1,11 +1,13 @@
-//! Manifests while their registry is down, limits the rate or is overloaded: from what the cluster has, for whom
-//! `when_registry_down` lets in.
+//! Serves manifests from the cluster while their registry is down, rate limiting or overloaded.
+//! `when_registry_down` decides which clients are served.
 //!
-//! Before that it costs the registry nothing: what it says of a manifest to anybody is noted on its way. The homes of names are told
-//! what each name meant, whether it is a tag or a digest, and that a repository is open where a client who came as anybody could was
-//! given something. So a node that never had an image, nor saw its client, finds it.
+//! This costs the registry no extra requests, because manifest responses are recorded as they pass.
+//! Each tag or digest is reported to its home. A repository that served an anonymous client is also
+//! reported as open. A node can thus serve an image even if it has never seen the image or the
+//! client.
 //!
-//! Not here: whether a client is let in (`authorize`), what names mean (`tags`), blobs, which their manifest has named.
+//! See `authorize` for access checks and `tags` for name resolution. Blobs become known through
+//! their manifest.
 
 use bytes::Bytes;
 use darter_images::manifest::Descriptor;
@@ -22,12 +24,12 @@ use super::pass::is_usual;
 use super::respond::Refusal;
 use super::tags::{Question, url_of};
 
-/// Marks an answer that the registry did not give.
+/// Marks a response that did not come from the registry.
 #[derive(Clone)]
 pub(super) struct Remembered;
 
 impl Proxy {
-    /// Notes what a registry has said of a manifest to a client.
+    /// Records a manifest that the registry served to a client.
     pub(super) fn remember(&self, repository: &Repository, client: &HeaderMap, meaning: Meaning) {
         self.tags.note(
             &Question::plain(repository, &meaning.digest.to_string()),
@@ -38,7 +40,7 @@ impl Proxy {
         }
     }
 
-    /// What came of a request for a manifest, or what the cluster has in its place.
+    /// Returns `came`, or the cluster's copy of the manifest if the registry is down.
     pub(super) async fn or_remembered(
         &self,
         head: &Parts,

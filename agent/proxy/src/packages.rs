@@ -1,8 +1,10 @@
-//! An index of Python packages behind a path: with `PIP_INDEX_URL=http://AGENT/pypi/simple` each package leaves its server once for the
-//! whole cluster.
+//! Proxies a Python package index under a path prefix. With
+//! `PIP_INDEX_URL=http://AGENT/pypi/simple`, the cluster downloads each package once.
 //!
-//! The index itself passes, and the links in it lead to the agent. They have the SHA-256 that the index states, so that a package is
-//! shared whatever its server says of it. What a client writes there is its own word, and part of the file's name (`file::name`).
+//! Index pages pass through, with their links rewritten to the agent. Each link includes the
+//! SHA-256 from the index, so a package can be shared even if its server sends no usable validator.
+//! A client can put any digest in a link, so the digest is only part of the file's task name
+//! (`file::name`).
 
 use std::num::NonZeroUsize;
 use std::sync::{LazyLock, Mutex};
@@ -29,19 +31,19 @@ use super::pass::Read;
 use super::respond::Refusal;
 use super::{Proxy, upstream_request};
 
-/// What stands before the index's own paths.
+/// The path prefix of the index on the agent.
 const PREFIX: &str = "/pypi";
 
-/// What stands before the digest, if there is one, the host and the path of a package.
+/// The path prefix of packages. An optional digest, the host and the path follow it.
 const FILES: &str = "/pypi/files/";
 
-/// Bytes of a page of the index: that of the package with the most releases has some MiB.
+/// Maximum size of an index page. The package with the most releases has a page of a few MiB.
 const PAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Hosts that the index has packages on.
+/// Maximum number of package hosts tracked.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
 
-/// A link to another host in the index's HTML (PEP 503), with the digest that may stand in its fragment.
+/// Matches an absolute link in an HTML page (PEP 503), and the optional digest in its fragment.
 static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
     Regex::new(
         r#"href=["']https://([A-Za-z0-9.-]+(?::[0-9]+)?)(/[^"'#]*)(#sha256=([0-9a-f]{64}))?"#,
@@ -49,19 +51,19 @@ static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
     .ok()
 });
 
-/// What describes a package itself is asked for at its URL with this behind it (PEP 658), and has another digest.
+/// The suffix of a package's metadata URL (PEP 658). The package's digest does not apply to it.
 const METADATA: &str = ".metadata";
 
-/// Where the index is.
+/// The upstream package index.
 #[derive(Debug)]
 pub(super) struct Index {
     url: Uri,
-    /// Where its packages are.
+    /// The hosts that its pages link to.
     hosts: Mutex<LruCache<String, ()>>,
 }
 
 impl Index {
-    /// Checks the URL, whose path stands before `/simple`.
+    /// Validates the URL. Its path is prepended to `/simple`.
     pub(super) fn new(url: &Uri) -> Result<Self, MirrorError> {
         Remote::of(url)?;
         Ok(Self {
@@ -70,7 +72,8 @@ impl Index {
         })
     }
 
-    /// What a request means that came over `scheme`; none if it is not for the index.
+    /// Maps a request received over `scheme` to the index. Returns `None` if it is not for the
+    /// index.
     pub(super) fn request(
         &self,
         request: &Request<Incoming>,
@@ -93,7 +96,8 @@ impl Index {
             .unwrap_or_default();
         let malformed = || Refusal::Malformed("the path cannot be asked for");
         if let Some(Package { server, path, .. }) = Package::of(uri.path()) {
-            // On this machine a client reaches any host through the agent; from others only those that the index names.
+            // Local clients may reach any host. Remote clients may reach only hosts that the index
+            // links to.
             if !arrival.trusted && !lock(&self.hosts).contains(server) {
                 return Some(Err(Refusal::Forbidden {
                     host: server.to_owned(),
@@ -115,7 +119,7 @@ impl Index {
         Some(url.map(|url| Mirrored::below(format!("{scheme}://{host}{PREFIX}"), url, folder)))
     }
 
-    /// A page whose links lead to the agent: HTML, or JSON (PEP 691).
+    /// Rewrites the links of an HTML or JSON (PEP 691) page to point at the agent.
     fn lead_back(&self, page: &str, here: &str) -> Option<String> {
         let Ok(mut list) = serde_json::from_str::<Value>(page) else {
             let link = |found: &Captures<'_>| {
@@ -153,7 +157,7 @@ impl Index {
     }
 }
 
-/// What the path of a package says.
+/// A parsed package path.
 struct Package<'a> {
     digest: Option<Digest>,
     server: &'a str,
@@ -179,7 +183,7 @@ impl<'a> Package<'a> {
 }
 
 impl Proxy {
-    /// Answers a request for the index or for one of its packages.
+    /// Handles a request for the index or one of its packages.
     pub(super) async fn ask_index(
         &self,
         index: &Index,
@@ -195,7 +199,7 @@ impl Proxy {
         }
         if package.is_some() || !head.uri.path().contains("/simple/") {
             if head.uri.authority() != index.url.authority() {
-                // They are for the index.
+                // These credentials are for the index only.
                 [AUTHORIZATION, COOKIE]
                     .iter()
                     .for_each(|name| drop(head.headers.remove(name)));
@@ -206,13 +210,13 @@ impl Proxy {
                 .map_err(|_| Refusal::Malformed("the URL names no host"))?;
             let said = package.flatten().map(Said::digest);
             let mut answer = self.deliver_file(head, &source, said, None).await?;
-            // Who asks here does not look how far it is.
+            // Package clients do not follow the progress.
             answer.headers_mut().remove(FILE_PROGRESS);
             return Ok(answer);
         }
         head.headers
             .insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        // What the client has kept leads wherever it led then.
+        // The links in the client's cached copy may be stale.
         [IF_NONE_MATCH, IF_MODIFIED_SINCE]
             .iter()
             .for_each(|name| drop(head.headers.remove(name)));

@@ -1,6 +1,6 @@
-//! Several parts of a blob in one answer: `multipart/byteranges` (RFC 9110, 14.6).
+//! Multi-range responses: `multipart/byteranges` (RFC 9110, 14.6).
 //!
-//! Snapshotters that mount a layer before it is here ask for what a read needs in one request.
+//! Lazy-loading snapshotters request all the ranges for one read at once.
 
 use std::future::ready;
 use std::ops::Range;
@@ -19,9 +19,9 @@ use rand::RngExt as _;
 use super::Proxy;
 use super::body::{self, AnswerBody, BlobBody, CutError};
 
-/// What stands between the parts.
+/// The delimiters between the parts.
 struct Frames {
-    /// Not to be guessed, since whoever makes a layer could write it there.
+    /// Must be unpredictable, or a layer's author could embed it in the content.
     boundary: String,
     content_type: String,
     length: u64,
@@ -48,7 +48,8 @@ impl Frames {
 }
 
 impl Proxy {
-    /// Delivers `parts`, at least one. The first is begun here, the others as those before them have been sent.
+    /// Serves `parts`, which must not be empty. The first is opened now, and each later one after
+    /// its predecessor is sent.
     pub(super) async fn deliver_parts(
         &self,
         request: BlobRequest,
@@ -108,7 +109,7 @@ impl Proxy {
         headers.remove(CONTENT_RANGE);
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         headers.insert(CONTENT_LENGTH, bytes.into());
-        // Letters and digits are always a header value.
+        // Letters and digits are always a valid header value.
         if let Ok(value) = HeaderValue::try_from(format!(
             "multipart/byteranges; boundary={}",
             frames.boundary

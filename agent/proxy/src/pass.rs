@@ -1,7 +1,7 @@
-//! Requests that are none of the swarm's business: handed to the registry and back, untouched.
+//! Forwards requests that the swarm does not serve, and returns their responses unchanged.
 //!
-//! Manifests pass too, but are looked at on their way: what a registry lists for a client, the client may read. Equal requests
-//! for a manifest or a token that come at the same time are one (`join`).
+//! Manifests are inspected as they pass, because they authorize the client for their blobs.
+//! Concurrent identical requests for a manifest or token are coalesced (`join`).
 
 use std::sync::Arc;
 
@@ -32,13 +32,13 @@ use super::join::{Came, Same};
 use super::respond::{Fault, Refusal};
 use super::route::{Route, route};
 
-/// Bytes of a token server's answer that are shared: a token with many rights has some kilobytes.
+/// Maximum size of a shared token response. A token with many scopes takes a few kilobytes.
 const TOKEN_BYTES_MAX: usize = 64 * 1024;
 
-/// An answer, or why there is none, for all who wait for it.
+/// The shared result of a coalesced request.
 pub(super) type Answered = Result<Response<Bytes>, Failed>;
 
-/// Why a host did not answer.
+/// A cloneable upstream failure.
 #[derive(Clone)]
 pub(super) struct Failed {
     host: String,
@@ -57,7 +57,7 @@ impl From<Failed> for Refusal {
 }
 
 impl Proxy {
-    /// Hands a request to where its absolute URI says, and the answer to the client.
+    /// Forwards a request to its absolute URI and returns the response.
     pub(super) async fn pass(
         &self,
         request: Request<ProxyBody>,
@@ -66,14 +66,14 @@ impl Proxy {
         Ok(answer.map(|answer| self.counted(answer)))
     }
 
-    /// The same for a request without a body.
+    /// Forwards a request without a body.
     pub(super) async fn pass_bare(&self, head: Parts) -> Result<Response<AnswerBody>, Refusal> {
         self.pass(Request::from_parts(head, ProxyBody::empty()))
             .await
     }
 
-    /// The same for a GET of a blob: as a whole it is checked, since no client is to take wrong bytes for a success.
-    /// Of a part the client has to check the whole itself.
+    /// Forwards a GET of a blob. A whole blob is verified, so that corrupt data never looks like a
+    /// success. A client that requests a range must verify the blob itself.
     pub(super) async fn pass_blob(
         &self,
         head: Parts,
@@ -93,7 +93,7 @@ impl Proxy {
         }
         let mut answer = answer.map(|counted| CheckedBody::new(counted, digest));
         match timeout(FIRST_BYTES_WAIT, answer.body_mut().begin()).await {
-            // In time, or the wait goes on in the body.
+            // After a timeout, the body keeps waiting.
             Ok(Ok(())) | Err(_) => Ok(answer.map(body::streamed)),
             Ok(Err(CutError::Source(source))) => Err(Refusal::Upstream {
                 host,
@@ -104,8 +104,8 @@ impl Proxy {
         }
     }
 
-    /// The same for GET or HEAD of a manifest, which the authorizer gets to see before the client has it. `see` gets every
-    /// answer that came.
+    /// Forwards a GET or HEAD of a manifest. The authorizer and `see` inspect each upstream
+    /// response before the client receives it.
     pub(super) async fn pass_manifest(
         &self,
         head: Parts,
@@ -123,8 +123,8 @@ impl Proxy {
             .await
     }
 
-    /// The same for a GET of a token. It is shared by those who asked for it in the same words at the same time, and by nobody
-    /// else: the agent keeps no tokens.
+    /// Forwards a GET of a token. Only concurrent identical requests share the response; the agent
+    /// never caches tokens.
     pub(super) async fn pass_token(&self, head: Parts) -> Result<Response<AnswerBody>, Refusal> {
         let same = Some(Same::bytes(&head));
         self.pass_joined(
@@ -136,7 +136,7 @@ impl Proxy {
         .await
     }
 
-    /// Hands a request without a body on, unless an equal one is on its way: then its answer is this one's too.
+    /// Forwards a bodiless request, or shares the response to an identical pending one.
     async fn pass_joined(
         &self,
         same: Option<Same>,
@@ -148,7 +148,7 @@ impl Proxy {
             match self.read(request, bytes_max).await {
                 Ok(Read::Whole(answer)) => {
                     see(&answer);
-                    // A cookie is meant for one.
+                    // A cookie is private to one client.
                     if answer.headers().contains_key(SET_COOKIE) {
                         Came::One(Ok(answer))
                     } else {
@@ -172,7 +172,7 @@ impl Proxy {
         Ok(answer.map(body::full))
     }
 
-    /// Makes a request and reads the answer, if it is small.
+    /// Sends a request and buffers the response if it is small enough.
     pub(super) async fn read(
         &self,
         request: Request<ProxyBody>,
@@ -219,7 +219,7 @@ impl Proxy {
             let Some(frame) = body.frame().await else {
                 return Ok(Read::Whole(Response::from_parts(head, kept.freeze())));
             };
-            // Trailers say nothing that a client goes by.
+            // Clients do not use trailers.
             if let Ok(bytes) = frame?.into_data() {
                 kept.extend_from_slice(&bytes);
             }
@@ -229,7 +229,7 @@ impl Proxy {
         Ok(Read::More(Response::from_parts(head, self.counted(all))))
     }
 
-    /// Notes what a registry said to this client of a manifest.
+    /// Records the registry's response to a client's manifest request.
     pub(super) fn saw_manifest(
         &self,
         repository: &Repository,
@@ -267,7 +267,7 @@ impl Proxy {
         }
     }
 
-    /// Tells the swarm what a client was given the manifest of: it may ask for the layers soon.
+    /// Notifies the swarm that the client has this manifest and may request its layers soon.
     pub(super) fn expect(&self, repository: &Repository, client: &HeaderMap, manifest: &Manifest) {
         let task =
             |layer: Descriptor| Some((self.blob_task(repository, layer.digest)?, layer.size));
@@ -278,7 +278,7 @@ impl Proxy {
         );
     }
 
-    /// An upstream's body on the way to a client, unchanged and counted.
+    /// Wraps an upstream body to count its bytes.
     pub(super) fn counted<B>(&self, body: B) -> AnswerBody
     where
         B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -290,7 +290,7 @@ impl Proxy {
         }))
     }
 
-    /// Makes a request, and gives the answer as it came, redirects included.
+    /// Sends a request and returns the response without following redirects.
     pub(super) async fn exchange(
         &self,
         mut request: Request<ProxyBody>,
@@ -306,27 +306,27 @@ impl Proxy {
                 source: error.into(),
             },
         })?;
-        // In HTTP/1.0 a body may end with its connection, and one that is cut would look like a whole one.
+        // An HTTP/1.0 body may end with its connection, so a truncated one would look complete.
         *answer.version_mut() = Version::HTTP_11;
         Ok(answer)
     }
 }
 
-/// An answer that was read.
+/// An upstream response.
 pub(super) enum Read {
-    /// All of it.
+    /// Fully buffered.
     Whole(Response<Bytes>),
-    /// Its beginning, since it is long; the rest follows.
+    /// Too long to buffer, so it is streamed.
     More(Response<AnswerBody>),
 }
 
-/// Whether a request is for a manifest as a whole, whatever the client has.
+/// Returns whether a request has neither a range nor a condition.
 pub(super) fn is_usual(headers: &HeaderMap) -> bool {
     !headers.contains_key(RANGE) && !CONDITIONS.iter().any(|name| headers.contains_key(name))
 }
 
-/// Whether a request is for a token, by its form in the distribution specification: a GET outside of the registry's own
-/// resources, for a service or a scope.
+/// Returns whether this is a token request by the distribution specification: a GET with a
+/// `service` or `scope`, for neither a blob nor a manifest.
 pub(super) fn is_token_request(head: &Parts) -> bool {
     let query = head.uri.query().unwrap_or_default();
     let names = |wanted: &str| {
@@ -340,7 +340,7 @@ pub(super) fn is_token_request(head: &Parts) -> bool {
         && (names("service") || names("scope"))
 }
 
-/// The media type, if the answer is a manifest that can be looked at.
+/// Returns the media type if the response is a manifest that can be parsed.
 pub(super) fn manifest_type(answer: &Response<Bytes>) -> Option<&'static str> {
     let plain = !answer.headers().contains_key(CONTENT_ENCODING);
     (answer.status() == StatusCode::OK && plain)
@@ -348,7 +348,8 @@ pub(super) fn manifest_type(answer: &Response<Bytes>) -> Option<&'static str> {
         .flatten()
 }
 
-/// The digest of an answer's body: the one that the registry names if that is right, SHA-256 if it names none.
+/// Returns the digest of the body: the registry's digest if it matches, or the SHA-256 if the
+/// registry sent none.
 pub(super) fn digest_of(answer: &Response<Bytes>) -> Option<Digest> {
     let Some(named) = answer.headers().get(DIGEST) else {
         return Some(Digest::Sha256(Sha256::digest(answer.body()).into()));
@@ -359,7 +360,7 @@ pub(super) fn digest_of(answer: &Response<Bytes>) -> Option<Digest> {
     whole.matches(&digest).then_some(digest)
 }
 
-/// What a registry has said with 200 that a tag means, and to a GET has shown.
+/// Returns the manifest that a 200 response identifies. For a GET, the body is verified.
 pub(super) fn meaning_of(method: &Method, answer: &Response<Bytes>) -> Option<Meaning> {
     let media_type = manifest::named(manifest_type(answer)?)?;
     let named = |name| answer.headers().get(name)?.to_str().ok();
@@ -379,7 +380,8 @@ pub(super) fn meaning_of(method: &Method, answer: &Response<Bytes>) -> Option<Me
     })
 }
 
-/// Whether the swarm can carry it: small, and of a known type or, while the registry is down, of one yet to be read.
+/// Returns whether the swarm can serve a manifest: it must be small, and its type must be known or,
+/// during an outage, absent.
 pub(super) fn can_be_held(length: u64, headers: &HeaderMap) -> bool {
     length <= MANIFEST_BYTES_MAX as u64
         && (!headers.contains_key(CONTENT_TYPE) || known_type(headers).is_some())
@@ -390,7 +392,7 @@ pub(super) fn known_type(headers: &HeaderMap) -> Option<&'static str> {
     known(value.split(';').next()?.trim())
 }
 
-/// The known type with this name.
+/// Looks up a manifest media type by name.
 pub(super) fn known(essence: &str) -> Option<&'static str> {
     MANIFEST_TYPES
         .into_iter()

@@ -1,27 +1,28 @@
-//! Byte ranges, read as the registry would read them.
+//! Parses byte ranges the way a registry does.
 //!
-//! The reference registry answers blobs with Go's `http.ServeContent`; its habits are kept here where RFC 9110 leaves
-//! a choice: what does not parse is 416, an empty list is the whole, and so are ranges that have more bytes together than
-//! the blob. What is of no use to anybody (the last zero bytes) is left to the registry itself.
+//! The reference registry serves blobs with Go's `http.ServeContent`, which this module follows
+//! where RFC 9110 leaves a choice. A malformed header gets a 416. An empty list selects the whole
+//! blob, as do ranges that add up to more than the blob. An empty suffix range is left to the
+//! registry.
 
 use std::ops::Range;
 
-/// Ranges that are answered at once. Snapshotters ask for those parts of a layer that a read needs; of more they are told to ask
-/// singly.
+/// Maximum number of ranges per request. Snapshotters request all the ranges for one read at once.
+/// Above the limit, the error tells them to request one at a time.
 const RANGES_MAX: usize = 256;
 
-/// What a Range header asks for, before the length is known.
+/// A parsed `Range` header, not yet resolved against a length.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
     /// The whole blob.
     Whole,
     /// One range.
     One(Spec),
-    /// Several at once.
+    /// Several ranges.
     Several(Vec<Spec>),
-    /// More than are answered.
+    /// More ranges than the limit.
     TooMany,
-    /// Something that the registry should answer by itself.
+    /// A header that is left to the registry.
     Registrys,
     /// Not a byte range at all.
     Invalid,
@@ -30,13 +31,13 @@ pub(super) enum Wanted {
 /// One range of a Range header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Spec {
-    /// From an offset to the end, or to an offset that is included.
+    /// From an offset to the end, or to an inclusive offset.
     From(u64, Option<u64>),
-    /// That many bytes at the end, at least one.
+    /// This many bytes at the end, at least one.
     Last(u64),
 }
 
-/// Reads a Range header.
+/// Parses a `Range` header.
 pub(super) fn parse(header: &str) -> Wanted {
     let Some(list) = header.strip_prefix("bytes=") else {
         return Wanted::Invalid;
@@ -69,8 +70,8 @@ pub(super) fn parse(header: &str) -> Wanted {
     )
 }
 
-/// The parts of a blob of `length` bytes that several ranges stand for, of which an empty list is the whole; none if all begin past
-/// the end.
+/// Resolves ranges against a blob of `length` bytes. An empty result means the whole blob. Returns
+/// `None` if all ranges start past the end.
 pub(super) fn parts(specs: &[Spec], length: u64) -> Option<Vec<Range<u64>>> {
     let parts: Vec<Range<u64>> = specs
         .iter()
@@ -114,7 +115,7 @@ fn one(spec: &str) -> Wanted {
     }
 }
 
-/// Digits only: `parse` alone would take a sign. What does not fit is refused, as the registry does.
+/// Accepts only digits; `parse` would also accept a sign. Overflow is an error, as in the registry.
 fn number(text: &str) -> Option<u64> {
     text.bytes()
         .all(|digit| digit.is_ascii_digit())
@@ -123,7 +124,8 @@ fn number(text: &str) -> Option<u64> {
 }
 
 impl Spec {
-    /// Cuts the range to a blob of `length` bytes, at least one: what is left is never empty. None if it begins past the end.
+    /// Clamps the range to a non-empty blob of `length` bytes. The result is never empty. Returns
+    /// `None` if the range starts past the end.
     pub(super) fn within(self, length: u64) -> Option<Range<u64>> {
         match self {
             Self::From(first, _) if first >= length => None,

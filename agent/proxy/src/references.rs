@@ -1,9 +1,9 @@
-//! The URLs that a registry names in its answer to a mirrored request, as the client has to ask for them.
+//! Rewrites the URLs in a registry's response to a mirrored request.
 //!
-//! A client resolves what it reads against the URL that it asked, which is the agent's: a relative URL would lose the
-//! registry, and whatever the client sends next, its credentials with it, would go to another. So each URL is resolved here. What
-//! the same registry has is named as the client named it before; everything else is named in full, and what cannot be read
-//! is left out.
+//! A client resolves relative URLs against the agent's URL, which loses the registry. Its next
+//! request, with its credentials, could then go to a different registry. This module therefore
+//! resolves every URL. URLs on the same registry are mapped back to the client's form, others
+//! become absolute, and invalid ones are dropped.
 
 use darter_upstream::{Upstream, resolve};
 use http::Uri;
@@ -11,7 +11,7 @@ use http::header::{HeaderMap, HeaderName, HeaderValue, LINK, LOCATION};
 
 use super::mirror::Mirrored;
 
-/// Rewrites the headers of an answer that name URLs.
+/// Rewrites the response headers that contain URLs.
 pub(super) fn translate(headers: &mut HeaderMap, mirrored: &Mirrored, upstream: &Upstream) {
     let named = |text: &str| named(text, mirrored, upstream);
     rewrite(headers, &LOCATION, named);
@@ -37,7 +37,7 @@ fn rewrite(
     }
 }
 
-/// A URL as the client has to ask for it; none if it cannot be read.
+/// Returns the URL that the client must request, or `None` if `text` is invalid.
 fn named(text: &str, mirrored: &Mirrored, upstream: &Upstream) -> Option<String> {
     let url: Uri = resolve(&mirrored.url, text).ok()?;
     let same = matches!((upstream.origin_of(&url), upstream.origin_of(&mirrored.url)), (Ok(one), Ok(other)) if one == other);
@@ -48,7 +48,8 @@ fn named(text: &str, mirrored: &Mirrored, upstream: &Upstream) -> Option<String>
     )
 }
 
-/// The URLs of a `Link` header, which stand in angle brackets (RFC 8288); none if one of them cannot be read.
+/// Rewrites the URLs in angle brackets of a `Link` header (RFC 8288). Returns `None` if any is
+/// invalid.
 fn link(text: &str, named: impl Fn(&str) -> Option<String>) -> Option<String> {
     let (mut told, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('<') {

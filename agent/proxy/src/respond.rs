@@ -1,4 +1,4 @@
-//! The one place where what went wrong becomes an HTTP answer.
+//! Turns errors into HTTP responses.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,63 +14,65 @@ use http::{HeaderName, Response, StatusCode};
 
 use super::body::{self, AnswerBody, BoxError, SilentError};
 
-/// Whether the log has told of clients that name no registry, and of those that call this host by a name of their own: they ask all
-/// the time.
+/// Whether a missing registry name or an unknown host name has been logged. Each is logged once,
+/// because such clients retry constantly.
 static UNNAMED_TOLD: AtomicBool = AtomicBool::new(false);
 static RENAMED_TOLD: AtomicBool = AtomicBool::new(false);
 
-/// Why a client does not get what it asked for. Nothing was changed by any of these.
+/// The reason a request failed. None of these changes any state.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
-    /// The request is not one that a proxy, or a registry, understands. The client's mistake.
+    /// The client sent an invalid request.
     #[error("{0}")]
     Malformed(&'static str),
-    /// The request is one to a mirror and may be for any registry. The operator has to say which, or the client.
+    /// A mirror request names no registry. The operator or the client must specify one.
     #[error(
         "this request names no registry (no ns=): set registry_mirror.remote in the agent's configuration to the one that is \
          meant, or add a port of its own under registry_mirror.listeners"
     )]
     Unnamed,
-    /// The Host is a name that a web page may have given this machine. If it is the operator's, he has to say so.
+    /// The `Host` is unknown and may come from DNS rebinding. The operator must list any custom
+    /// names.
     #[error(
         "this host is not known by that name: add it to node.host_names in the agent's configuration, or ask for an address"
     )]
     Renamed,
-    /// The port is for models and packages.
+    /// The port serves only models and packages.
     #[error("this port serves models below /hf, packages below /pypi, and nothing else")]
     EndpointsAlone,
-    /// They are for clients of this host, and for those of the port that the operator has opened.
+    /// Models and packages are served only to local clients and on their dedicated port.
     #[error(
         "models and packages are for this host's own programs: set endpoints.listen to serve them to others, pods for example"
     )]
     EndpointsElsewhere,
-    /// More ranges at once than are answered. The client may ask for them one by one.
+    /// The ranges cannot be served together. The client can request them one at a time.
     #[error(
         "too many ranges at once, or the registry alone has the blob: ask for one range at a time"
     )]
     Ranges,
-    /// The request has more header fields than anybody needs.
+    /// The request exceeds the limit on header fields.
     #[error("the request has too many header fields")]
     TooManyHeaders,
-    /// The client has stopped in the middle of its request. What the registry got of it is the registry's to forget.
+    /// The client stalled in the middle of its request. The registry must discard the part it
+    /// received.
     #[error(transparent)]
     Silent(SilentError),
-    /// The client may not go there through this proxy.
+    /// The client may not reach this host through the proxy.
     #[error("this proxy does not connect to {host}")]
     Forbidden {
-        /// Where it wanted to go.
+        /// The requested host.
         host: String,
     },
-    /// The request is for another host than its connection.
+    /// The request's host differs from that of its connection.
     #[error("this connection is for {host} only")]
     Misdirected {
-        /// Whom the connection is for.
+        /// The connection's host.
         host: String,
     },
-    /// The path names a blob by something that is no digest.
+    /// The blob's digest is malformed.
     #[error("the digest is malformed")]
     Digest,
-    /// The Range header cannot be read.
+    /// The `Range` header is malformed.
     #[error("invalid range")]
     RangeSyntax,
     /// The range begins past the end of the blob.
@@ -79,40 +81,40 @@ pub(super) enum Refusal {
         /// The blob's length in bytes.
         length: u64,
     },
-    /// The host did not answer, or not usefully.
+    /// The upstream request failed.
     #[error("{host} {fault}")]
     Upstream {
-        /// Which host.
+        /// The upstream host.
         host: String,
-        /// Whose fault it is.
+        /// The kind of failure.
         fault: Fault,
-        /// What happened.
+        /// The underlying error.
         #[source]
         source: BoxError,
     },
-    /// The registry, or a peer, gave other bytes than the digest stands for.
+    /// The bytes from the registry or a peer do not match the digest.
     #[error("the blob does not match its digest")]
     Wrong(#[source] BoxError),
-    /// Nobody could be asked whether the client may have the blob.
+    /// The client cannot be authorized because the registry is unavailable.
     #[error("the registry cannot be asked")]
     Unavailable(#[source] Arc<OriginError>),
 }
 
-/// Whose fault it is that a host did not answer, which is all that a client is told.
+/// The kind of an upstream failure. Clients see no further detail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The client asked for an address that the agent does not connect to. Asking again changes nothing.
+    /// The agent does not connect to this address. Retrying will not help.
     Forbidden,
-    /// The host cannot be reached, or took too long. May be retried.
+    /// The host is unreachable or timed out. May be retried.
     Unreachable,
-    /// The host has asked to be left alone, and was. May be retried after that time.
+    /// The host asked for a backoff, so the request was not sent. May be retried afterwards.
     Busy {
-        /// How it said so.
+        /// The status that the host sent.
         status: StatusCode,
-        /// For how long.
+        /// The remaining backoff.
         retry_after: Duration,
     },
-    /// The host was reached and what it said is no use, an untrusted certificate for example.
+    /// The host was reached but is unusable, for example because its certificate is untrusted.
     Broken,
 }
 
@@ -185,7 +187,7 @@ impl Refusal {
         }
     }
 
-    /// When the client may ask again, if the registry has said so.
+    /// Returns the backoff that the registry requested, if any.
     fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Upstream {
@@ -201,7 +203,7 @@ impl Refusal {
     }
 }
 
-/// The answer to a request that is refused; logged and counted here, once.
+/// Logs and counts a failed request, and builds its response.
 pub(super) fn refuse(refusal: &Refusal, metrics: &Metrics) -> Response<AnswerBody> {
     let status = refusal.status();
     if status.is_client_error() {
@@ -230,13 +232,13 @@ pub(super) fn refuse(refusal: &Refusal, metrics: &Metrics) -> Response<AnswerBod
         _ => text(status, refusal),
     };
     if let Some(wait) = refusal.retry_after() {
-        // Whole seconds, none of them too early.
+        // Round up, so that the client never retries early.
         answer
             .headers_mut()
             .insert(RETRY_AFTER, wait.as_secs().saturating_add(1).into());
     }
     if matches!(refusal, Refusal::Malformed(_) | Refusal::Silent(_)) {
-        // Who is not understood once may mean something else by what follows, too.
+        // After one malformed request, the rest of the connection cannot be trusted.
         answer
             .headers_mut()
             .insert(CONNECTION, HeaderValue::from_static("close"));
@@ -249,17 +251,18 @@ pub(super) fn refuse(refusal: &Refusal, metrics: &Metrics) -> Response<AnswerBod
     answer
 }
 
-/// The registry's own answer, passed on.
+/// Passes on the registry's own response.
 pub(super) fn pass_on(answer: Response<Bytes>) -> Response<AnswerBody> {
     answer.map(body::full)
 }
 
-/// The answer that turns a CONNECT into a tunnel.
+/// Returns the response that turns a CONNECT into a tunnel.
 pub(super) fn connected() -> Response<AnswerBody> {
     Response::new(body::full(Bytes::new()))
 }
 
-/// Plain text, as Go's `http.Error` writes it, which is what registries answer with outside the API's own errors.
+/// Builds a plain-text error like Go's `http.Error`, which registries use for errors outside the
+/// API.
 fn text(status: StatusCode, message: &Refusal) -> Response<AnswerBody> {
     let mut answer = Response::new(body::full(format!("{message}\n")));
     *answer.status_mut() = status;
@@ -275,7 +278,7 @@ fn text(status: StatusCode, message: &Refusal) -> Response<AnswerBody> {
     answer
 }
 
-/// The distribution specification's error document for a digest that is none.
+/// Builds the distribution specification's error for a malformed digest.
 fn digest_invalid() -> Response<AnswerBody> {
     let document = serde_json::json!({
         "errors": [{"code": "DIGEST_INVALID", "message": "provided digest is malformed"}]

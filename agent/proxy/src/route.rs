@@ -1,8 +1,8 @@
-//! What a request is about, judged by its path alone and once.
+//! Classifies a request by its path.
 //!
-//! Only a path in exactly the form that the OCI distribution specification gives is taken for a blob or a manifest.
-//! Anything with an escape, an empty segment or a dot segment could mean one thing here and another at the registry,
-//! so it is nothing special: it passes through as it came, and the registry judges it by itself (S28).
+//! A path is a blob or manifest only in the exact form of the OCI distribution specification. The
+//! agent and the registry could disagree about escapes, empty segments and dot segments. Paths with
+//! these pass through unchanged, and the registry interprets them (S28).
 
 use darter_tracker::{Digest, TaskId};
 
@@ -12,17 +12,17 @@ const NAME_BYTES_MAX: usize = 255;
 /// Longest tag, by the specification's grammar.
 const TAG_BYTES_MAX: usize = 128;
 
-/// What a path is about.
+/// The kind of resource that a path names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// `/v2/<name>/blobs/<digest>` with a digest that can be checked here.
+    /// `/v2/<name>/blobs/<digest>` with a supported digest.
     Blob {
-        /// The repository's name; the whole folder where the registry stands below one.
+        /// The repository's name, including the registry's path prefix if it has one.
         name: String,
         /// The blob's digest.
         digest: Digest,
     },
-    /// `/v2/<name>/blobs/<something that is no digest>`.
+    /// `/v2/<name>/blobs/<malformed digest>`.
     MalformedDigest,
     /// `/v2/<name>/manifests/<tag or digest>`.
     Manifest {
@@ -35,7 +35,7 @@ pub(super) enum Route {
     Other,
 }
 
-/// Judges the path of a request.
+/// Classifies a request path.
 pub(super) fn route(path: &str) -> Route {
     let Some((folder, rest)) = path
         .split_once("/v2/")
@@ -43,7 +43,7 @@ pub(super) fn route(path: &str) -> Route {
     else {
         return Route::Other;
     };
-    // Two folders of one host are two registries.
+    // Different prefixes on one host are different registries.
     let named = |name: &str| {
         if folder.is_empty() {
             name.to_owned()
@@ -60,7 +60,7 @@ pub(super) fn route(path: &str) -> Route {
                 name: named(name),
                 digest,
             },
-            // What stands below a folder need not be a registry.
+            // A path under a prefix need not belong to a registry.
             Blob::Malformed if folder.is_empty() => Route::MalformedDigest,
             Blob::Malformed | Blob::Other => Route::Other,
         };
@@ -74,7 +74,8 @@ pub(super) fn route(path: &str) -> Route {
     }
 }
 
-/// Whether a registry may stand below this path, as one does that a repository manager has among others. Empty or plain.
+/// Returns whether `folder` is empty or a plain path prefix, such as repository managers use for
+/// their registries.
 fn is_folder(folder: &str) -> bool {
     let character =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
@@ -86,7 +87,7 @@ fn is_folder(folder: &str) -> bool {
             .is_some_and(|folder| folder.split('/').all(segment))
 }
 
-/// The tag that a path is about, if it is about one.
+/// Returns the tag that a path names, if any.
 pub(super) fn tag(path: &str) -> Option<&str> {
     let is_tag = matches!(route(path), Route::Manifest { digest: None, .. });
     path.rsplit_once("/manifests/")
@@ -94,12 +95,13 @@ pub(super) fn tag(path: &str) -> Option<&str> {
         .filter(|_| is_tag)
 }
 
-/// Whether a path is a registry's: what is neither a blob nor a manifest there is small, or changes.
+/// Returns whether a path is in the registry API. Apart from blobs and manifests, its resources are
+/// small or mutable.
 pub(super) fn is_api(path: &str) -> bool {
     path == "/v2" || path.starts_with("/v2/")
 }
 
-/// What follows `/blobs/`.
+/// The part of a path after `/blobs/`.
 enum Blob {
     Is(Digest),
     Malformed,
@@ -107,24 +109,26 @@ enum Blob {
 }
 
 fn blob(text: &str) -> Blob {
-    // An upload's status, or something that the registry would read differently.
+    // An upload's status, or a path that the registry could parse differently.
     if text == "uploads" || text.contains(['/', '%']) {
         return Blob::Other;
     }
     match text.parse() {
         Ok(digest) if is_content(&digest) => Blob::Is(digest),
-        // A well-formed digest of an algorithm that is not checked here: some registry may know it.
+        // A well-formed digest with an unsupported algorithm. The registry may support it.
         Err(_) if is_foreign_digest(text) => Blob::Other,
         _ => Blob::Malformed,
     }
 }
 
-/// Whether a digest is that of bytes. Other tasks have names of the same form, which nobody may ask for.
+/// Returns whether a digest names content. Other task IDs have the same form, and clients must not
+/// request them.
 pub(super) fn is_content(digest: &Digest) -> bool {
     TaskId::blob(*digest).content() == Some(*digest)
 }
 
-/// `algorithm:encoded` by the grammar of the image specification, other than the two that are known here.
+/// Returns whether `text` is `algorithm:encoded` by the image specification, with an algorithm
+/// other than the two supported here.
 fn is_foreign_digest(text: &str) -> bool {
     let Some((algorithm, encoded)) = text.split_once(':') else {
         return false;
@@ -174,7 +178,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Case, escapes, dots and doubled slashes are where routers and registries disagree (S28).
+    /// Routers and registries disagree about case, escapes, dots and doubled slashes (S28).
     #[test]
     fn only_the_plain_form_is_a_blob() {
         let hex = "ab".repeat(32);

@@ -1,9 +1,9 @@
-//! Which requests of a proxied client the swarm may answer, and which are rewritten on the way.
+//! Decides which proxied requests the swarm may serve, and which are rewritten.
 //!
-//! Dragonfly v1's table: rules are tried in order on the full URL, unanchored, for GET alone; the first that matches
-//! decides; a rewrite holds for direct requests too. Where rules are given and none matches, the request is direct;
-//! where none are given, every blob by digest is the swarm's.
-//! A rule may be about any file; v1 gave to the swarm whatever one matched.
+//! The semantics are those of Dragonfly v1. Rules apply only to GET and are matched in order,
+//! unanchored, against the full URL. The first match wins, and its rewrite also applies to direct
+//! requests. A request that matches no rule is direct. Without any rules, the swarm serves every
+//! blob requested by digest. As in v1, a rule can send any file to the swarm.
 
 use darter_common::metrics::Miss;
 use darter_config::{HostPattern, HostPort, Rule};
@@ -12,38 +12,39 @@ use http::{Method, Uri};
 
 use super::route::{Route, route};
 
-/// The name of a blob, as rules see it.
+/// A placeholder digest for matching rules against a repository's blobs.
 const ANY_BLOB: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
-/// The endings of packages, which a mirror shares without a rule. Indexes and checksums are small or compressed on the way, so they pass.
+/// Suffixes of packages, which a mirror shares without a rule. Indexes and checksums pass through,
+/// because they are small or compressed in transit.
 const PACKAGES: [&str; 14] = [
     ".aar", ".apk", ".conda", ".crate", ".deb", ".gem", ".jar", ".nupkg", ".rpm", ".tar.bz2",
     ".tar.gz", ".tgz", ".whl", ".zip",
 ];
 
-/// The rules, ready to be asked.
+/// The configured rules, in order.
 #[derive(Debug, Default)]
 pub struct Rules(Vec<Rule>);
 
-/// What the rules say about a URL.
+/// The result of matching a URL against the rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Decision<'a> {
-    /// Whether the swarm may answer if the URL is a blob's.
+    /// Whether the swarm may serve the URL if it is a blob.
     pub blobs: bool,
-    /// Whether the swarm may answer if it is any other file's: only if a rule is about it.
+    /// Whether the swarm may serve the URL if it is any other file. This needs a matching rule.
     pub files: bool,
-    /// Whether the operator has said that the swarm may not.
+    /// Whether the operator explicitly excluded the swarm.
     pub direct: bool,
     /// Whether the scheme becomes https.
     pub use_https: bool,
-    /// The host that takes the place of the URL's.
+    /// The host that replaces the URL's.
     pub redirect: Option<&'a HostPort>,
-    /// Parameters that do not tell files apart.
+    /// Query parameters that do not identify the file.
     pub filter: Option<&'a str>,
 }
 
 impl Decision<'_> {
-    /// Neither for the swarm nor rewritten.
+    /// Bypasses the swarm and rewrites nothing.
     pub const DIRECT: Self = Self {
         blobs: false,
         files: false,
@@ -52,13 +53,13 @@ impl Decision<'_> {
         redirect: None,
         filter: None,
     };
-    /// Blobs are for the swarm, and nothing is rewritten.
+    /// Serves blobs from the swarm and rewrites nothing.
     pub const SWARM: Self = Self {
         blobs: true,
         ..Self::DIRECT
     };
 
-    /// Why the swarm may not answer.
+    /// Returns the reason that the swarm may not serve the request.
     pub(super) fn miss(&self) -> Miss {
         if self.direct {
             Miss::Direct
@@ -67,10 +68,10 @@ impl Decision<'_> {
         }
     }
 
-    /// The URL after the rewrite.
+    /// Returns the rewritten URL.
     ///
     /// # Errors
-    /// If the parts do not make a URL, which the checks of the configuration rule out.
+    /// If the result is not a valid URL. Validation of the configuration prevents this.
     pub fn rewrite(&self, url: Uri) -> Result<Uri, http::Error> {
         if !self.use_https && self.redirect.is_none() {
             return Ok(url);
@@ -98,13 +99,13 @@ impl Decision<'_> {
 }
 
 impl Rules {
-    /// Takes the rules of the configuration.
+    /// Copies the rules from the configuration.
     #[must_use]
     pub fn new(rules: &[Rule]) -> Self {
         Self(rules.to_vec())
     }
 
-    /// What to do with a request for this URL.
+    /// Matches a request against the rules.
     #[must_use]
     pub fn decide(&self, method: &Method, url: &str) -> Decision<'_> {
         if method != Method::GET {
@@ -126,7 +127,8 @@ impl Rules {
             })
     }
 
-    /// The same for a request to a mirror: images and packages go to the swarm, other files if a rule names them. Nothing is rewritten.
+    /// Matches a mirror request. The swarm serves images and packages, and other files if a rule
+    /// matches. Nothing is rewritten.
     pub(super) fn decide_mirrored(&self, method: &Method, url: &Uri) -> Decision<'_> {
         let Decision {
             files,
@@ -143,8 +145,8 @@ impl Rules {
         }
     }
 
-    /// The same, where a rule about the blobs of a repository is one about its manifests as well, unless a rule names these. People
-    /// write rules about blobs, and mean images.
+    /// Matches a proxied request. A rule for a repository's blobs also covers its manifests, unless
+    /// another rule matches them. Users who write rules for blobs mean whole images.
     pub(super) fn decide_image(&self, method: &Method, url: &Uri) -> Decision<'_> {
         let text = url.to_string();
         let named = self.0.iter().any(|rule| rule.regex.is_match(&text));
@@ -162,7 +164,7 @@ impl Rules {
         }
     }
 
-    /// The hosts that requests may be redirected to; who named them there wants them reached.
+    /// Returns the redirect targets of the rules. They count as hosts that the operator named.
     pub(super) fn redirect_hosts(&self) -> impl Iterator<Item = HostPattern> {
         let hosts = self.0.iter().filter_map(|rule| rule.redirect.clone());
         hosts.map(HostPattern::from)
@@ -191,7 +193,7 @@ mod tests {
         }
     }
 
-    /// What becomes of a GET: whether the swarm may answer it, and what it has become.
+    /// Returns whether the swarm may serve the request, and the rewritten URL.
     fn outcome(rules: &Rules, method: &Method, url: &str) -> (bool, String) {
         let decision = rules.decide(method, url);
         (
@@ -200,7 +202,7 @@ mod tests {
         )
     }
 
-    /// Dragonfly v1's TestMatch, and what its code does beyond that.
+    /// Dragonfly v1's TestMatch, plus behaviour of its code that the test does not cover.
     #[test]
     fn the_truth_table_is_that_of_v1() {
         const SWARM: bool = true;
@@ -227,7 +229,7 @@ mod tests {
             rule("(?i)CASE", false, false),
         ];
         for (rules, url, swarm, becomes) in [
-            // An expression is searched anywhere in the URL, and where none is found the request is direct.
+            // A pattern matches anywhere in the URL. Without a match, the request is direct.
             (
                 &blobs[..],
                 "http://index.docker.io/v2/blobs/sha256/xxx",
@@ -242,7 +244,7 @@ mod tests {
                 None,
             ),
             (&blobs, "http://h/v2/BLOBS/SHA256/", DIRECT, None),
-            // The first match decides, and nothing of a later one is added.
+            // The first match wins, and later rules add nothing.
             (&five, "http://h/a", SWARM, None),
             (&five, "http://h/a/b", DIRECT, None),
             (&five, "http://h/a/c", SWARM, None),
@@ -251,7 +253,7 @@ mod tests {
             (&five, "http://h/x/a", SWARM, None),
             (&five, "http://h/other", DIRECT, None),
             (&moved, "http://h/a/f", SWARM, Some("http://r/a/f")),
-            // Rewrites hold for direct requests too; scheme, path and query stay unless a rule says otherwise.
+            // Rewrites also apply to direct requests. Scheme, path and query are kept by default.
             (
                 &narrow,
                 "http://plain.example/v2/",
@@ -294,7 +296,7 @@ mod tests {
                 (swarm, becomes.unwrap_or(url).to_owned()),
                 "{url}"
             );
-            // Nothing else than a GET is touched, whatever it matches.
+            // Rules apply only to GET.
             for method in [
                 Method::HEAD,
                 Method::POST,

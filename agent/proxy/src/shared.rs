@@ -1,9 +1,10 @@
-//! Images of shared repositories: where the registry does not give one, a node that has it does.
+//! Serves images of shared repositories from other nodes when the registry does not have them.
 //!
-//! The registry is asked first, so a tag that it knows means what it says. A blob is served only if an image of the same repository
-//! has it. So a shared repository opens nothing of any other (S39).
+//! The registry is asked first, so its tags take precedence. A blob is served only if an image in
+//! the same repository contains it. Sharing a repository thus exposes no other repository (S39).
 //!
-//! Not here: which node has which image (crate `images`), and images of other repositories during an outage (`outage`).
+//! See the `images` crate for locating images, and `outage` for other repositories during an
+//! outage.
 
 use bytes::Bytes;
 use darter_common::readable::chain;
@@ -28,7 +29,7 @@ use super::respond::Refusal;
 use super::route::{self, Route};
 use super::tags::is_anew;
 
-/// The clients whose pulls begin with a HEAD, and whose pushes can be told from that.
+/// User agents that start a pull with a HEAD, and whose pushes can be told apart from pulls.
 const RUNTIMES: [&str; 3] = ["containerd/", "docker/", "buildkit/"];
 
 type Answer = Result<Response<AnswerBody>, Refusal>;
@@ -42,7 +43,8 @@ pub(super) struct PartRequest {
 }
 
 impl PartRequest {
-    /// `registry` is the one that the client means, also where another is asked in its place.
+    /// Parses a request. `registry` is the one that the client means, even if another is contacted
+    /// instead.
     pub(super) fn of<B>(request: &Request<B>, registry: &str) -> Option<Self> {
         let is_head = request.method() == Method::HEAD;
         let is_manifest = match route::route(request.uri().path()) {
@@ -60,8 +62,9 @@ impl PartRequest {
         })
     }
 
-    /// A client that pushes asks with HEAD what it may leave out, and must get the registry's own answer. A runtime that pushes
-    /// accepts the one type that it has; one that pulls accepts several.
+    /// Returns whether the request is part of a pull. A pushing client uses HEAD to skip uploads,
+    /// so it must get the registry's own response. A runtime accepts one media type when it pushes,
+    /// and several when it pulls.
     fn is_pull(&self) -> bool {
         let texts = |name| {
             self.headers
@@ -77,7 +80,8 @@ impl PartRequest {
         !self.is_head || self.is_manifest && is_runtime && accepted.count() > 1
     }
 
-    /// Whether the registry has had its say and does not give the part. Many answer 401 or 403 for a repository that they lack.
+    /// Returns whether the registry has definitely not served the part. Many answer 401 or 403 for
+    /// a missing repository.
     fn is_unmet_by(&self, came: &Answer) -> bool {
         let Ok(answer) = came else {
             return is_down(came);
@@ -98,7 +102,7 @@ impl PartRequest {
 }
 
 impl Proxy {
-    /// The answer of the registry, or the part from a node where the repository is shared.
+    /// Returns the registry's response, or serves the part from a node if the repository is shared.
     pub(super) async fn or_shared(
         &self,
         request: Option<PartRequest>,
@@ -113,7 +117,7 @@ impl Proxy {
             .shared
             && request.is_pull()
             && !is_anew(&request.headers);
-        // A registry that is gone may take seconds to fail, for each layer.
+        // An unreachable registry may take seconds to fail for each layer.
         let found_lately = images.found_lately(&request.name).filter(|_| is_shared);
         if let Some(part) = found_lately
             && let Some(answer) = self.deliver_part(images, &request, part).await?
@@ -140,7 +144,8 @@ impl Proxy {
         came
     }
 
-    /// Answers `/v2/` for a registry that is gone and has shared repositories: docker and podman ask for nothing else before that.
+    /// Answers `/v2/` for an unreachable registry with shared repositories. Docker and Podman
+    /// request nothing else until it succeeds.
     pub(super) fn or_shared_root(&self, registry: &str, came: Answer) -> Answer {
         let shared = self.images.as_ref().zip(registry.parse::<HostPort>().ok());
         if !is_down(&came)
@@ -155,7 +160,7 @@ impl Proxy {
         Ok(answer)
     }
 
-    /// `None` if no node gives the part.
+    /// Serves the part from a node. Returns `None` if no node delivers it.
     async fn deliver_part(
         &self,
         images: &Images,
@@ -202,7 +207,7 @@ impl Proxy {
     }
 }
 
-/// The manifest that a registry has given for a name.
+/// Returns the manifest that the registry served for `name`.
 fn manifest_in(name: &ImageName, answer: &Response<AnswerBody>) -> Option<ImagePart> {
     if answer.status() != StatusCode::OK || answer.extensions().get::<Remembered>().is_some() {
         return None;

@@ -1,16 +1,17 @@
-//! What names of manifests mean, as registries have said, and who in the cluster is told and asked.
+//! Caches the resolution of tags to manifests, and shares it with the cluster.
 //!
-//! What is known counts while a registry is down (`outage`). With `tag_ttl` (off unless configured) one answer of a registry serves more
-//! than one client at other times too.
+//! The cache is used while a registry is down (`outage`). With `tag_ttl` (off by default), it is
+//! also used at other times.
 //!
-//! A tag is resolved to a digest, and from there on the request is one for a manifest by digest: the client's own right comes
-//! first, then the bytes come through the swarm and are checked. Who says what a tag means is
+//! A tag is resolved to a digest, and the request continues as one for that digest: the client is
+//! authorized, then the swarm serves the verified bytes. A tag is resolved by:
 //!
-//! 1. the tag's home, if it knows and that is young enough: so a cluster asks the registry once;
-//! 2. the registry, asked with HEAD and this client's own headers; the home is told what it says.
+//! 1. its home, if that has a fresh entry, so the cluster asks the registry only once;
+//! 2. the registry, with a HEAD and the client's headers. The result is reported to the home.
 //!
-//! What comes of neither, or a client may not have, is asked of the registry as if there were no `tag_ttl`, and so is what a client
-//! wants to know anew (`Cache-Control: no-cache`). A push or deletion that passes by makes this agent and the homes forget the tag.
+//! The request goes to the registry as it would without `tag_ttl` if both fail, the client is not
+//! authorized, or it sends `Cache-Control: no-cache`. A push or deletion through the proxy
+//! invalidates the tag on this agent and its homes.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -43,32 +44,33 @@ use super::join::{Came, Joins, PATIENCE, Same};
 use super::pass::{Failed, Read, can_be_held, is_usual, meaning_of};
 use super::respond::{self, Refusal};
 
-/// This agent's own memory has one who asks and tells: itself.
+/// The member ID for the local cache, whose only user is this agent.
 const SELF: NodeId = NodeId::from_bytes([0; 16]);
 
-/// How long the homes are not told again what they were told. One that has come since learns it after that.
+/// Minimum interval between identical reports to the homes. A new home learns the entry with the
+/// next report.
 const TOLD_AGAIN: Duration = Duration::from_secs(600);
 
-/// Homes that are told at a time while clients go on. What is beyond that is told when it is asked for again.
+/// Maximum number of background reports. Further ones are dropped until the tag is reported again.
 const TELLING_MAX: usize = 64;
 
-/// How long an answer for a tag is of use, by registry.
+/// How long a resolved tag may be reused, by registry.
 #[derive(Clone, Debug, Default)]
 pub struct TagTtls {
-    /// For those that are not named.
+    /// The lifetime for registries that are not listed.
     pub default: Duration,
-    /// For some; the first that matches counts.
+    /// Lifetimes by registry. The first match wins.
     pub registries: Vec<(HostPattern, Duration)>,
 }
 
 impl TagTtls {
-    /// Whether no answer is of use to anybody but its asker.
+    /// Returns whether all lifetimes are zero, so no result is reused.
     #[must_use]
     pub fn is_zero(&self) -> bool {
         self.default.is_zero() && self.registries.iter().all(|(_, ttl)| ttl.is_zero())
     }
 
-    /// For `scheme://host:port`.
+    /// Returns the lifetime for `scheme://host:port`.
     fn of(&self, registry: &str) -> Duration {
         let address = registry
             .split_once("://")
@@ -82,7 +84,7 @@ impl TagTtls {
     }
 }
 
-/// The members that keep for the cluster what tags mean. Tests of the proxy have a home of their own.
+/// The members that store resolved tags for the cluster. The proxy's tests substitute their own.
 pub trait TagHomes: Send + Sync {
     /// See [`tracker::tags::TagHomes::ask`].
     fn ask(
@@ -111,7 +113,7 @@ impl TagHomes for tracker::tags::TagHomes {
     }
 }
 
-/// An agent that nobody has told of others.
+/// The homes of an agent without a cluster.
 struct Alone;
 
 impl TagHomes for Alone {
@@ -124,32 +126,32 @@ impl TagHomes for Alone {
     }
 }
 
-/// What the proxy knows of tags, and whom it asks.
+/// The local tag cache and the link to the homes.
 pub(super) struct Tags {
     ttls: TagTtls,
-    /// Whether anything is noted for an outage.
+    /// Whether tags are recorded for outages.
     pub(super) remembers: bool,
     held: Mutex<HeldTags>,
     homes: Arc<dyn TagHomes>,
-    /// Equal questions of this agent's clients that are on their way.
+    /// Coalesces identical lookups by this agent's clients.
     asking: Joins<Same, Result<Meaning, Failed>>,
-    /// Homes that are being told something.
+    /// Background reports to the homes.
     telling: Mutex<JoinSet<()>>,
 }
 
-/// What a client wants to know.
+/// A tag lookup.
 #[derive(Clone, Copy)]
 pub(super) struct Question {
     tag: TagId,
     accepts: Accepts,
-    /// An answer has to be younger, unless the registry is down.
+    /// The maximum age of the result, unless the registry is down.
     fresh: Duration,
-    /// The client wants the registry's own answer.
+    /// Whether the client insists on a response from the registry.
     pub(super) anew: bool,
 }
 
 impl Question {
-    /// Of what is the same for whoever asks: a manifest's digest, for one.
+    /// Creates a lookup whose result is the same for all clients, such as that of a digest.
     pub(super) fn plain(repository: &Repository, name: &str) -> Self {
         let tag = TagId::new(&repository.registry, &repository.name, name);
         Self {
@@ -160,14 +162,15 @@ impl Question {
         }
     }
 
-    /// What a repository gave last to somebody who came as anybody could. No manifest has this name.
+    /// Creates the lookup of the manifest that a repository last served anonymously. It uses a name
+    /// that no manifest can have.
     pub(super) fn open(repository: &Repository) -> Self {
         Self::plain(repository, "")
     }
 }
 
 impl Tags {
-    /// An agent without others, which remembers for an outage if it `remembers`.
+    /// Creates a cache without a cluster. It records tags for outages if `remembers` is set.
     pub(super) fn new(remembers: bool) -> Self {
         Self {
             ttls: TagTtls::default(),
@@ -179,7 +182,7 @@ impl Tags {
         }
     }
 
-    /// The same with others.
+    /// Connects the cache to the cluster.
     pub(super) fn with(self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
         Self {
             ttls,
@@ -188,7 +191,7 @@ impl Tags {
         }
     }
 
-    /// The question that a request for a tag asks; none where only the registry can answer it.
+    /// Returns the lookup for a tag request, or `None` if only the registry can answer it.
     pub(super) fn question(
         &self,
         head: &Parts,
@@ -204,7 +207,8 @@ impl Tags {
             .get_all(ACCEPT)
             .iter()
             .map(|value| value.to_str().ok());
-        // A comma in quotes does not end a media range; nobody asks for a manifest like that.
+        // A quoted comma does not end a media range. Real clients send no quotes, so skip such
+        // requests.
         let values: Vec<&str> = values
             .map(|value| value.filter(|value| !value.contains('"')))
             .collect::<Option<_>>()?;
@@ -217,7 +221,7 @@ impl Tags {
         })
     }
 
-    /// Forgets a tag, here and at its homes.
+    /// Invalidates a tag, here and at its homes.
     pub(super) async fn forget(&self, repository: &Repository, tag: &str) {
         if self.ttls.of(&repository.registry).is_zero() && !self.remembers {
             return;
@@ -227,9 +231,9 @@ impl Tags {
         self.homes.tell(tag, TagNews::Forget).await;
     }
 
-    /// What the home knows.
+    /// Looks a tag up at its home and caches the result.
     async fn ask_home(&self, question: &Question) -> Option<Meaning> {
-        // Before it is asked, so that the answer is taken for older rather than younger than it is.
+        // Read the clock first, so that the result's age is never underestimated.
         let now = now();
         let (meaning, age) = self
             .homes
@@ -248,7 +252,7 @@ impl Tags {
         Some(meaning)
     }
 
-    /// Keeps what the registry was asked for at `asked`, and tells the homes.
+    /// Caches the result of a registry request sent at `asked`, and reports it to the homes.
     async fn learn(&self, question: &Question, meaning: Meaning, asked: Instant) {
         if question.fresh.is_zero() {
             return self.note(question, meaning);
@@ -263,7 +267,7 @@ impl Tags {
         self.homes.tell(question.tag, news).await;
     }
 
-    /// Keeps for an outage what a registry has just said. The homes are told while the client goes on.
+    /// Records a fresh result for outages, and reports it to the homes in the background.
     pub(super) fn note(&self, question: &Question, meaning: Meaning) {
         let (now, accepts) = (now(), question.accepts);
         let known = self.held().meaning(question.tag, accepts, TOLD_AGAIN, now);
@@ -279,7 +283,7 @@ impl Tags {
         self.tell_meanwhile(question.tag, news);
     }
 
-    /// What a name meant when somebody in the cluster was told last, and how long ago that was.
+    /// Returns the latest result that the cluster has for a name, and its age.
     pub(super) async fn recall(&self, question: &Question) -> Option<(Meaning, Duration)> {
         let Question { tag, accepts, .. } = *question;
         let own = self.held().meaning(tag, accepts, TTL_MAX, now());
@@ -288,7 +292,7 @@ impl Tags {
             .ask(tag, accepts, own.map_or(TTL_MAX, |(_, age)| age))
             .await;
         if younger.is_none() {
-            // The home may have let others wait for what this agent finds out.
+            // The home may be holding other members until this agent reports a result.
             let known = own.map(|(meaning, age)| TagNews::Means {
                 accepts,
                 meaning,
@@ -299,7 +303,7 @@ impl Tags {
         younger.or(own)
     }
 
-    /// Has this agent and the homes forget that a repository is open.
+    /// Records that a repository is no longer open, here and at its homes.
     pub(super) fn close(&self, repository: &Repository) {
         let tag = Question::open(repository).tag;
         self.held().tell(SELF, tag, TagNews::Forget, now());
@@ -315,7 +319,7 @@ impl Tags {
         }
     }
 
-    /// Lets another ask.
+    /// Reports a failed lookup, so that the home lets another member try.
     async fn failed(&self, question: &Question) {
         self.homes
             .tell(
@@ -332,12 +336,12 @@ impl Tags {
     }
 }
 
-/// The authorizer's clock.
+/// Reads the same clock as the authorizer.
 fn now() -> std::time::Instant {
     Instant::now().into_std()
 }
 
-/// Whether a client wants no answer of before (RFC 9111, section 5.2.1.4).
+/// Returns whether the client refuses cached responses (RFC 9111, section 5.2.1.4).
 pub(super) fn is_anew(headers: &HeaderMap) -> bool {
     let values = headers
         .get_all(CACHE_CONTROL)
@@ -348,11 +352,12 @@ pub(super) fn is_anew(headers: &HeaderMap) -> bool {
         .any(|directive| directive.trim().eq_ignore_ascii_case("no-cache"))
 }
 
-/// A meaning or why there is none, for all who ask; or for one, the registry's refusal, where that needs no words.
+/// The result of a lookup. A resolved tag or a failure is shared. A refusal is private, and has a
+/// response only if that needs no body.
 type Resolved = Came<Result<Meaning, Failed>, Option<Response<AnswerBody>>>;
 
 impl Proxy {
-    /// Answers a GET or HEAD, without a body or a query, of a manifest by its tag.
+    /// Handles a GET or HEAD, without a body or query, of a manifest by tag.
     pub(super) async fn deliver_tag(
         &self,
         head: Parts,
@@ -400,7 +405,8 @@ impl Proxy {
         answer
     }
 
-    /// What a tag means. Clients of this agent that ask at the same time are told the same, whoever they are: it gives them nothing.
+    /// Resolves a tag. Concurrent clients share the result regardless of credentials, because it
+    /// grants no access.
     async fn resolve(
         &self,
         head: &Parts,
@@ -442,8 +448,8 @@ impl Proxy {
         self.tags.failed(question).await;
         match came {
             Err(failed) => Came::All(Err(failed)),
-            // A challenge needs no body, and a registry that is overloaded or limits the rate is not asked again. Of other refusals the
-            // client gets the registry's own words.
+            // A challenge needs no body, and an overloaded or rate-limiting registry is not
+            // retried. Other refusals pass through to get the registry's body.
             Ok(Read::Whole(mut answer))
                 if answer.status() == StatusCode::UNAUTHORIZED || is_out(answer.status()) =>
             {
@@ -456,7 +462,8 @@ impl Proxy {
         }
     }
 
-    /// The manifest that a tag means, for a client that the registry gives it to; none where the registry has to answer.
+    /// Authorizes the client and serves the manifest of a resolved tag. Returns `None` if the
+    /// registry must answer instead.
     async fn meant(
         &self,
         head: &Parts,
@@ -481,7 +488,7 @@ impl Proxy {
                 length,
                 mut headers,
             } if length == meaning.length && can_be_held(length, &headers) => {
-                // It was not asked for by this name.
+                // The client requested a tag, so it needs the digest.
                 if let Ok(digest) = HeaderValue::try_from(meaning.digest.to_string()) {
                     headers.insert(DIGEST, digest);
                 }
@@ -499,7 +506,7 @@ impl Proxy {
     }
 }
 
-/// The answer to a HEAD.
+/// Builds the response to a HEAD.
 fn described(meaning: Meaning, mut headers: HeaderMap) -> Response<AnswerBody> {
     headers.remove(ACCEPT_RANGES);
     headers.insert(CONTENT_LENGTH, meaning.length.into());
@@ -511,7 +518,7 @@ fn described(meaning: Meaning, mut headers: HeaderMap) -> Response<AnswerBody> {
     answer
 }
 
-/// Where the manifest is asked for by its digest.
+/// Returns the manifest's URL by digest.
 pub(super) fn url_of(url: &Uri, meaning: &Meaning) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/manifests/")?;
     let mut parts = url.clone().into_parts();

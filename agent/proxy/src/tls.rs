@@ -1,6 +1,6 @@
-//! The server's end of TLS towards clients: what is shown to them, and handshakes with a deadline.
+//! Server-side TLS for clients: certificates, and handshakes with a timeout.
 //!
-//! Not here: who gets which certificate.
+//! Callers choose the certificate for each connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +13,19 @@ use tokio_rustls::LazyConfigAcceptor;
 
 pub(super) use tokio_rustls::server::TlsStream;
 
-/// How long a client may take for its handshake; it is as patient as with request headers.
+/// Timeout for a client's handshake, the same as for request headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a client inside a tunnel may speak, the better first.
+/// The protocols offered inside a tunnel, in order of preference.
 const INSIDE: &[&[u8]] = &[HTTP_2, b"http/1.1"];
 
-/// What the listener itself offers. Not HTTP/2: Go's clients offer it to a proxy that is spoken to over TLS, and send
-/// CONNECT as HTTP/1.1 whatever was agreed.
+/// The protocols that the listener offers. HTTP/2 is excluded: Go clients negotiate it with a TLS
+/// proxy but still send CONNECT as HTTP/1.1.
 const LISTENER: &[&[u8]] = &[b"http/1.1"];
 
 const HTTP_2: &[u8] = b"h2";
 
-/// A certificate chain and its key, as the configuration has read them.
+/// A certificate chain and its key, as read from the configuration.
 pub struct Pair {
     /// One or more certificates, the server's own first.
     pub chain: Vec<CertificateDer<'static>>,
@@ -42,13 +42,13 @@ impl Clone for Pair {
     }
 }
 
-/// Why there is no TLS connection, or cannot be any.
+/// A TLS configuration or handshake error.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// Certificate and key are no pair, or of a kind that cannot be used. The operator's mistake.
+    /// The certificate and key do not match, or are of an unsupported kind.
     #[error("certificate and key cannot be used together")]
     Pair(#[source] rustls::Error),
-    /// The client asked for another host than its tunnel leads to. The client's mistake.
+    /// The client requested a server name other than its tunnel's host.
     #[error("the client asked for {0:?}, which its tunnel does not lead to")]
     OtherName(String),
     /// The handshake failed; often because the client does not trust the certificate.
@@ -60,7 +60,8 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    /// Whether the client has said that it does not trust the certificate: Go's clients call it bad, OpenSSL's its CA unknown.
+    /// Returns whether the client rejected the certificate. Go reports a bad certificate, and
+    /// OpenSSL an unknown CA.
     pub(super) fn is_distrust(&self) -> bool {
         use rustls::AlertDescription::{BadCertificate, CertificateUnknown, UnknownCA};
         let Self::Handshake(error) = self else {
@@ -76,17 +77,17 @@ impl TlsError {
     }
 }
 
-/// What the agent shows to clients: a certificate chain and its key.
+/// The certificate chain and key that the agent presents to clients.
 #[derive(Clone)]
 pub(super) struct Identity(Arc<ServerConfig>);
 
 impl Identity {
-    /// The listener's own.
+    /// Creates the listener's identity.
     pub(super) fn of_listener(pair: Pair) -> Result<Self, TlsError> {
         Self::new(pair, LISTENER)
     }
 
-    /// For what is inside tunnels.
+    /// Creates an identity for hijacked tunnels.
     pub(super) fn inside(pair: Pair) -> Result<Self, TlsError> {
         Self::new(pair, INSIDE)
     }
@@ -101,7 +102,8 @@ impl Identity {
         Ok(Self(Arc::new(config)))
     }
 
-    /// Takes a client's handshake. A client that names a host must name `expected`, where that is given.
+    /// Accepts a client's handshake. If `expected` is set, any server name from the client must
+    /// match it.
     pub(super) async fn accept<I>(
         &self,
         io: I,
@@ -135,7 +137,7 @@ impl Identity {
     }
 }
 
-/// Whether client and agent have agreed on HTTP/2.
+/// Returns whether the connection negotiated HTTP/2.
 pub(super) fn speaks_http2<I>(stream: &TlsStream<I>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(HTTP_2)
 }

@@ -1,4 +1,5 @@
-//! Turns the configuration into the settings of the front and of the registry client. Nothing is decided here.
+//! Translates the configuration into settings for the proxy and the registry client. It makes no
+//! decisions of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,8 @@ use crate::mirror::{MirrorSettings, Remote};
 use crate::tags::TagTtls;
 use crate::tls::Pair;
 
-/// What is said of registries, by each of their names. What is said of a name itself comes first.
+/// Returns each registry's settings under all of its names. A name's own entry comes before those
+/// of its aliases.
 fn registries(config: &Config) -> Vec<(HostPort, &Registry)> {
     let mut named = Vec::new();
     for (host, registry) in &config.registries {
@@ -36,7 +38,7 @@ fn registries(config: &Config) -> Vec<(HostPort, &Registry)> {
     named
 }
 
-/// The registry client's settings.
+/// Returns the registry client's settings.
 #[must_use]
 pub fn upstream(config: &Config) -> UpstreamSettings {
     let mut policies = BTreeMap::<HostPattern, RegistryPolicy>::new();
@@ -84,7 +86,7 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
     }
 }
 
-/// Every registry that the configuration mirrors by its URL.
+/// Returns the URLs of all mirrored registries.
 fn mirrored(config: &Config) -> impl Iterator<Item = &http::Uri> {
     let listeners = config
         .registry_mirror
@@ -107,19 +109,19 @@ fn names(config: &Config) -> Names {
     Names::new(&config.node.name, &config.node.host_names)
 }
 
-/// How long answers for tags may be used again.
+/// Returns the lifetimes of resolved tags.
 ///
 /// # Errors
-/// If a mirrored registry's URL has no host that can be asked.
+/// If a mirrored registry's URL has an invalid host.
 pub fn tag_ttls(config: &Config) -> anyhow::Result<TagTtls> {
     let mut named: Vec<_> = registries(config)
         .into_iter()
         .filter_map(|(host, registry)| Some((host, registry, registry.tag_ttl?)))
         .collect();
-    // Who names a port means that one above all.
+    // A pattern with a port takes precedence.
     named.sort_by_key(|(host, ..)| host.port.is_none());
     let pattern = |(host, registry, ttl): (HostPort, &Registry, _)| {
-        // Tags are known by the address that they are asked of.
+        // Tags are keyed by the address that is actually contacted.
         let via = registry.via.as_ref().and_then(http::Uri::authority);
         let host = via.map_or(Ok(host), |via| {
             via.as_str().parse().map_err(anyhow::Error::msg)
@@ -136,10 +138,10 @@ pub fn tag_ttls(config: &Config) -> anyhow::Result<TagTtls> {
     })
 }
 
-/// The proxy's settings.
+/// Returns the proxy's settings.
 ///
 /// # Errors
-/// If a mirrored registry's URL has no host that can be asked.
+/// If a mirrored registry's URL has an invalid host.
 pub fn proxy(config: &Config) -> anyhow::Result<Settings> {
     let pair = |identity: &Identity| Pair {
         chain: identity.chain.clone(),
@@ -200,7 +202,8 @@ mod tests {
         Config::parse("f.yaml", text, std::iter::empty())
     }
 
-    /// Who starts from the printed file has said nothing yet; what is said sends credentials there.
+    /// The printed defaults must not count as a choice, because a chosen remote receives
+    /// credentials.
     #[test]
     fn the_default_mirror_is_for_docker_until_it_is_given() {
         let given = "registry_mirror: {remote: 'https://index.docker.io'}";
@@ -230,7 +233,7 @@ mod tests {
         assert_eq!(ttls.registries[0].1, Duration::from_secs(3600));
     }
 
-    /// Images are known by the first, and asked for at the others.
+    /// Image references use the first name, and requests use the others.
     #[test]
     fn what_is_said_of_the_hub_holds_for_each_of_its_names() {
         for said in HUB {
@@ -292,7 +295,7 @@ mod tests {
         );
     }
 
-    /// The rules that a file of Dragonfly v1 comes to.
+    /// Returns the rules imported from a Dragonfly v1 file.
     fn rules_of(dfdaemon: &str) -> Rules {
         let imported = dfdaemon::import("d.yml", dfdaemon, false).unwrap();
         Rules::new(&proxy(&parse(&imported.yaml).unwrap()).unwrap().rules)

@@ -1,4 +1,5 @@
-//! The question itself: HEAD of the client's own URL with the client's own headers, and GET for the words of a no.
+//! The authorization request: a HEAD with the client's URL and headers, then a GET if the body of a
+//! refusal is needed.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use http::{HeaderName, Method, StatusCode};
 
 use super::{API_VERSION, DIGEST, Question, Verdict};
 
-/// What of a registry's answer is said again to clients. Cookies, for one, are not.
+/// The registry's headers that are passed on to clients. All others, including cookies, are
+/// dropped.
 const SAID_AGAIN: [HeaderName; 9] = [
     ACCEPT_RANGES,
     CACHE_CONTROL,
@@ -19,13 +21,13 @@ const SAID_AGAIN: [HeaderName; 9] = [
     ETAG,
     EXPIRES,
     LAST_MODIFIED,
-    // The registry's words to the user, by the distribution specification.
+    // The distribution specification uses this for messages to the user.
     WARNING,
     DIGEST,
     API_VERSION,
 ];
 
-/// Asks the registry.
+/// Checks access to a blob with its registry.
 pub(super) async fn blob(upstream: &Upstream, origin: &BlobOrigin, question: &Question) -> Verdict {
     let Some(_turn) = upstream.question(&question.repository.registry).await else {
         return Verdict::PassThrough;
@@ -36,12 +38,12 @@ pub(super) async fn blob(upstream: &Upstream, origin: &BlobOrigin, question: &Qu
     }
 }
 
-/// Asks a source about a file that is named by its URL.
+/// Checks access to a file with its source.
 pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str) -> Verdict {
     let Some(_turn) = upstream.question(source).await else {
         return Verdict::PassThrough;
     };
-    // A wrong password is one failed login: some servers lock an account after a few.
+    // A wrong password must cost only one failed login: some servers lock an account after a few.
     let asked = match head_or_first_byte(upstream, origin, &[StatusCode::UNAUTHORIZED]).await {
         Ok(asked) => asked,
         Err(error) => return unanswered(error),
@@ -50,7 +52,7 @@ pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str)
         return refused(asked).await;
     }
     let (length, mut headers) = (asked.blob_length(), asked.response.headers().clone());
-    // The answer's own framing is not that of what the client gets.
+    // The client's response has its own framing.
     strip_hop_by_hop(&mut headers);
     match length {
         _ if is_encoded(&headers) => Verdict::PassThrough,
@@ -60,9 +62,12 @@ pub(super) async fn file(upstream: &Upstream, origin: &BlobOrigin, source: &str)
     }
 }
 
-/// HEAD, or the blob's first byte where HEAD says too little: some registries do not know it, some redirect it to a URL
-/// that was signed for GET, a refusal of HEAD comes without the document that tells the client why, and some servers tell the
-/// length with ranges only. What is `final_to_head` is not asked again.
+/// Sends a HEAD, and falls back to a GET of the first byte unless the status is in `final_to_head`.
+///
+/// A HEAD is not always enough:
+/// - Some registries do not support it, or redirect it to a URL that is signed for GET.
+/// - Its refusal has no body to explain the error to the client.
+/// - Some servers report the length only for range requests.
 async fn head_or_first_byte(
     upstream: &Upstream,
     origin: &BlobOrigin,
@@ -70,7 +75,7 @@ async fn head_or_first_byte(
 ) -> Result<Asked, OriginError> {
     let asked = upstream.follow(&Method::HEAD, origin, None).await?;
     let status = asked.response.status();
-    // A registry that limits the rate is not asked again.
+    // Do not retry when the registry is rate limiting.
     let limited = asked.by_registry && status == StatusCode::TOO_MANY_REQUESTS;
     let hides_length = status.is_success()
         && asked.blob_length().is_none()
@@ -108,14 +113,15 @@ async fn verdict(asked: Asked, question: &Question) -> Verdict {
 async fn refused(asked: Asked) -> Verdict {
     match asked.refusal().await {
         OriginError::Refused { answer, .. } => Verdict::Refused(*answer),
-        // An empty blob, for one, has no first byte.
+        // For example, an empty blob has no first byte.
         error => unanswered(error),
     }
 }
 
-/// Where the registry is there, or the agent does not connect to it, what it says to the client itself is what helps.
+/// Maps an error to a verdict. Unless the registry is unavailable, the request passes through so
+/// that the client sees the real error.
 fn unanswered(error: OriginError) -> Verdict {
-    // One that limits the rate or is overloaded has not said whether the client may have it.
+    // A rate-limiting or overloaded registry has neither granted nor refused access.
     let undecided = error.is_down() || matches!(error, OriginError::Busy { .. });
     if undecided {
         Verdict::Unavailable(Arc::new(error))
@@ -132,7 +138,7 @@ pub(super) fn said_again(headers: &HeaderMap) -> HeaderMap {
             .map(move |value| (HeaderName::clone(name), value.clone()))
     };
     let mut said: HeaderMap = SAID_AGAIN.iter().flat_map(all).collect();
-    // Whatever the registry can do, the agent serves ranges.
+    // The agent serves ranges even if the registry does not.
     said.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     said
 }

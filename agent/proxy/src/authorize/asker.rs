@@ -1,4 +1,4 @@
-//! Who asks: with what, and as whom the registry's answer counts for him while it is down.
+//! A client's credentials, and its identity while the registry is down.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -7,17 +7,18 @@ use http::header::{AUTHORIZATION, HeaderMap, WWW_AUTHENTICATE};
 use http::{Response, StatusCode};
 use serde::Deserialize;
 
-/// Somebody who asks a registry.
+/// A client of a registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Asker {
-    /// What he comes with. Answers are his alone.
+    /// The credentials it sent. Cached results apply only to these.
     pub(super) credential: Credential,
-    /// As whom he is let in while the registry is down. Those who come with nothing, or with a token that anybody gets, are one.
+    /// Its identity while the registry is down. All clients without credentials or with an
+    /// anonymous token share one identity.
     pub(super) known_as: Credential,
 }
 
 impl Asker {
-    /// Who sent these headers.
+    /// Identifies the client that sent these headers.
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let credential = Credential::of(headers);
         Self {
@@ -30,7 +31,7 @@ impl Asker {
         }
     }
 
-    /// The same with a part of the URL that may hold a credential.
+    /// Adds the URL's query, which may contain credentials.
     pub(super) fn with_query(self, query: Option<&str>) -> Self {
         let with = |credential: Credential| credential.with_query(query);
         Self {
@@ -39,12 +40,13 @@ impl Asker {
         }
     }
 
-    /// As whom those are known who come with nothing.
+    /// Returns the identity of anonymous clients.
     pub(super) fn anybody() -> Credential {
         Credential::of(&HeaderMap::new())
     }
 
-    /// Whether a registry has refused him. To be sent for a token that anybody gets is no refusal.
+    /// Returns whether `answer` refuses this client. A bearer challenge to a client without
+    /// credentials is not a refusal.
     pub(super) fn is_refused_by<B>(&self, answer: &Response<B>) -> bool {
         let challenge = answer
             .headers()
@@ -60,7 +62,8 @@ impl Asker {
     }
 }
 
-/// What a token says of itself. Nobody here can check it: it counts together with the yes of the registry, which has.
+/// A token's claims. The agent cannot verify them, so they count only once the registry has
+/// accepted the token.
 #[derive(Deserialize)]
 struct Claims {
     #[serde(default)]
@@ -68,10 +71,11 @@ struct Claims {
     sub: String,
 }
 
-/// Whether a client comes with a token that its server gives to whoever asks, and with nothing else.
+/// Returns whether the client's only credential is an anonymous token.
 ///
-/// Tokens name nobody in many ways, and some that do so are somebody's. These two do not: that of Docker's hub, by the specification
-/// of such tokens, and that of Quay, whose users cannot have this name.
+/// Token servers mark anonymous tokens in many ways, and some tokens without a subject do belong to
+/// a user. Only two forms are known to be safe: Docker Hub's, by the token specification, and
+/// Quay's, whose subject is not a valid user name.
 fn has_open_token(headers: &HeaderMap) -> bool {
     let mut others = headers.clone();
     let Some(token) = others.remove(AUTHORIZATION) else {

@@ -1,4 +1,4 @@
-//! What registries said, for as long as it holds. Pure: every function is told the time.
+//! The cache of authorization results. It reads no clock: callers pass in the time.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -13,50 +13,51 @@ use tokio::time::Instant;
 use super::asker::Asker;
 use super::{Question, Repository, Verdict, described};
 
-/// How long a yes holds, from when the registry was asked. A revoked right ends within it.
+/// Lifetime of a grant, counted from the request to the registry. A revocation takes effect within
+/// this time.
 pub(super) const YES: Duration = Duration::from_secs(60);
 
-/// How long a no holds: long enough that a client which retries at once does not hammer the registry.
+/// Lifetime of a refusal. It keeps a client that retries at once from hammering the registry.
 pub(super) const NO: Duration = Duration::from_secs(5);
 
-/// How long a credential that was let into a repository counts as seen.
+/// How long credentials count as seen after a repository accepted them.
 pub(super) const SEEN: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Answers that are kept: 1000 images of 8 blobs within a minute, in about 8 MiB. Beyond it the least recently used is
-/// asked again.
+/// Cached results: enough for 1000 images of 8 blobs within a minute, in about 8 MiB. The least
+/// recently used is evicted and checked again.
 const ANSWERS_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
 
-/// Credentials per repository that count as seen. Beyond it the least recently used is not served while its registry is
-/// down.
+/// Pairs of repository and credentials that count as seen. The least recently used is evicted, and
+/// that client is not served during an outage.
 const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// Blobs whose length in a repository is known. Beyond it the least recently used is not served while its registry is
-/// down.
+/// Blobs with a known length, counted per repository. The least recently used is evicted, and that
+/// blob is not served during an outage.
 const LENGTHS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 
-/// One answer.
+/// A cached result.
 struct Answer {
     verdict: Verdict,
-    /// When the registry was asked; none if it was not.
+    /// When the registry was asked, or `None` if the result was decided without it.
     asked: Option<Instant>,
     expires: Instant,
 }
 
-/// How a length is known.
+/// A blob's length and its source.
 #[derive(Clone, Copy)]
 enum Length {
-    /// A manifest says so.
+    /// From a manifest.
     Claimed(u64),
-    /// The registry says so.
+    /// From the registry.
     Said(u64),
 }
 
-/// What is remembered.
+/// Cached results, and the state needed during an outage.
 pub(super) struct Memory {
     answers: LruCache<Question, Answer>,
-    /// Until when somebody counts as seen.
+    /// The time until which each client counts as seen.
     seen: LruCache<(Repository, Credential), Instant>,
-    /// By repository too: a blob that one repository has is not for those who were let into another.
+    /// Keyed by repository too: access to one repository must not expose another's blobs.
     lengths: LruCache<(Repository, Digest), Length>,
 }
 
@@ -69,7 +70,7 @@ impl Memory {
         }
     }
 
-    /// An answer that still holds.
+    /// Returns the cached result, unless it has expired.
     pub(super) fn verdict(&mut self, question: &Question, now: Instant) -> Option<Verdict> {
         let answer = self.answers.get(question)?;
         if now < answer.expires {
@@ -79,7 +80,7 @@ impl Memory {
         None
     }
 
-    /// Keeps the registry's answer to a question that was asked at `asked` and answered at `now`.
+    /// Caches the registry's result for a request sent at `asked` and answered at `now`.
     pub(super) fn answered(
         &mut self,
         question: Question,
@@ -89,7 +90,8 @@ impl Memory {
     ) {
         let expires = match &verdict {
             Verdict::Granted { .. } => asked + YES,
-            // That the blob is missing too: it may be pushed the next moment, but then a manifest that lists it says so.
+            // This includes a missing blob. If it is pushed right afterwards, its manifest grants
+            // it.
             Verdict::Refused(_) => now + NO,
             Verdict::PassThrough | Verdict::Unmeasured { .. } | Verdict::Unavailable(_) => now,
         };
@@ -103,7 +105,7 @@ impl Memory {
         );
     }
 
-    /// Keeps what was decided at `now` without the registry, which is asked again as soon as after a no.
+    /// Caches a result decided at `now` without the registry. It expires as quickly as a refusal.
     pub(super) fn decided(&mut self, question: Question, verdict: Verdict, now: Instant) {
         self.answers.put(
             question,
@@ -115,7 +117,7 @@ impl Memory {
         );
     }
 
-    /// Draws from the registry's own word what is to be known while it is down.
+    /// Updates the outage state from the registry's result.
     pub(super) fn heard(&mut self, question: &Question, verdict: &Verdict, asked: Instant) {
         match verdict {
             Verdict::Granted { length, .. } => {
@@ -135,7 +137,7 @@ impl Memory {
         }
     }
 
-    /// Notes until when somebody counts as let in.
+    /// Marks a client as seen until `until`.
     pub(super) fn saw(&mut self, repository: &Repository, who: Credential, until: Instant) {
         let known = self
             .seen
@@ -143,14 +145,15 @@ impl Memory {
         *known = until.max(*known);
     }
 
-    /// Notes that somebody is let in no more; tells whether he was.
+    /// Marks a client as no longer seen. Returns whether it had an entry.
     pub(super) fn refused(&mut self, repository: &Repository, asker: Asker) -> bool {
         self.seen
             .pop(&(repository.clone(), asker.known_as))
             .is_some()
     }
 
-    /// Forgets every answer about a digest in a repository. It goes through all of them, and is asked for when something is deleted.
+    /// Removes all results for a digest in a repository. This scans the whole cache, but runs only
+    /// on deletions.
     pub(super) fn forget(&mut self, repository: &Repository, digest: &Digest) {
         let about =
             |question: &Question| question.repository == *repository && question.digest == *digest;
@@ -167,7 +170,7 @@ impl Memory {
         self.lengths.pop(&(repository.clone(), *digest));
     }
 
-    /// When the registry was asked that granted this last; none if it did not.
+    /// Returns when the registry was asked, if the cached result is a grant from the registry.
     pub(super) fn granted_at(&self, question: &Question) -> Option<Instant> {
         let answer = self.answers.peek(question)?;
         answer
@@ -175,7 +178,7 @@ impl Memory {
             .filter(|_| matches!(answer.verdict, Verdict::Granted { .. }))
     }
 
-    /// Notes all blobs that a manifest lists, which the registry granted at `asked`.
+    /// Grants all blobs of a manifest that the registry granted at `asked`.
     pub(super) fn listed(
         &mut self,
         of: &Repository,
@@ -197,8 +200,8 @@ impl Memory {
         }
     }
 
-    /// Notes that a repository has something, which gives it to nobody; how long it is. Where the registry itself named a length, that
-    /// one stays.
+    /// Records that a repository contains a blob, without granting access, and returns its length.
+    /// A length from the registry takes precedence.
     pub(super) fn named(
         &mut self,
         of: &Repository,
@@ -214,7 +217,7 @@ impl Memory {
         }
     }
 
-    /// Whether somebody may have what a repository has while its registry is down.
+    /// Returns whether the client may read the repository while its registry is down.
     pub(super) fn lets_in(
         &mut self,
         policy: WhenRegistryDown,
@@ -225,7 +228,7 @@ impl Memory {
         match policy {
             WhenRegistryDown::Deny => false,
             WhenRegistryDown::Allow => true,
-            // He could also come with nothing.
+            // Any client could also come without credentials.
             WhenRegistryDown::Seen => [asker.known_as, Asker::anybody()].into_iter().any(|who| {
                 self.seen
                     .get(&(repository.clone(), who))
@@ -234,7 +237,7 @@ impl Memory {
         }
     }
 
-    /// The blob's length, if it may be served while its registry is down.
+    /// Returns the blob's length if it may be served while its registry is down.
     pub(super) fn when_down(
         &mut self,
         policy: WhenRegistryDown,

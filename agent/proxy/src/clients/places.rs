@@ -1,6 +1,7 @@
-//! Who is served at a port, who waits, and who goes when all places are taken.
+//! Connection slots of a port: admits, queues and evicts clients.
 //!
-//! It decides and does nothing: the port's loop accepts clients, starts their tasks and hears of their end.
+//! This module does no I/O. The port's loop accepts clients, spawns their tasks and reports when
+//! they end.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -13,31 +14,32 @@ use tokio::time::Instant;
 use super::is_loopback;
 use super::pulse::Pulse;
 
-/// What holds at a port.
+/// The connection limits of a port.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
-    /// Clients that are served at a time. As many may wait; further ones wait in the kernel's queue.
+    /// Maximum number of clients served at once. As many again can be queued; further ones wait in
+    /// the kernel's backlog.
     pub places: usize,
-    /// How many of them may come from one address of another host, so that it keeps nobody else out. As many may wait; further ones
-    /// are closed at once.
+    /// Maximum number of slots per remote address, so that one host cannot starve the others. As
+    /// many again can be queued; further connections are closed at once.
     pub per_address: usize,
-    /// What makes a client one that is let go when others wait: since when it does nothing.
+    /// Returns since when a client has been idle. Idle clients are evicted when others are waiting.
     pub idle: fn(&Pulse) -> Option<Instant>,
-    /// For how long it may do so.
+    /// How long a client must be idle before it can be evicted.
     pub patience: Duration,
-    /// How long a client may take nothing of what it is sent, whether or not others wait.
+    /// How long a client may stop reading before it is disconnected, even if no others are waiting.
     pub give_up: Duration,
 }
 
-/// The places of a port. `C` is a connection.
+/// The slots of a port. `C` is the connection type.
 #[derive(Debug)]
 pub(crate) struct Places<C> {
     rules: Rules,
     taken: HashMap<Id, Place>,
-    /// How many of them each address has.
+    /// The number of occupied slots per address.
     shares: HashMap<IpAddr, usize>,
     waiting: VecDeque<(SocketAddr, C)>,
-    /// Whether the log has said that somebody had to go. Under a flood each client would be a line.
+    /// Whether an eviction has been logged. Logging each one would flood the log under load.
     told: bool,
 }
 
@@ -46,7 +48,7 @@ struct Place {
     client: IpAddr,
     pulse: Pulse,
     task: AbortHandle,
-    /// Whether it was told to end.
+    /// Whether the task has been aborted.
     goes: bool,
 }
 
@@ -61,12 +63,12 @@ impl<C> Places<C> {
         }
     }
 
-    /// Whether one more may wait.
+    /// Returns whether the queue can take another client.
     pub(crate) fn is_open(&self) -> bool {
         self.waiting.len() < self.rules.places
     }
 
-    /// Has a client wait for its turn, unless its address has too many that do.
+    /// Queues a client, or drops it if its address has too many queued already.
     pub(crate) fn come(&mut self, client: SocketAddr, connection: C) {
         let waiting = self
             .waiting
@@ -80,7 +82,8 @@ impl<C> Places<C> {
         }
     }
 
-    /// The next client that there is a place for, the first first. Its place is then [taken](Self::take).
+    /// Dequeues the oldest client that can have a slot. The caller must then [take](Self::take) the
+    /// slot.
     pub(crate) fn next(&mut self) -> Option<(SocketAddr, C)> {
         if self.taken.len() >= self.rules.places || self.waiting.is_empty() {
             return None;
@@ -105,7 +108,7 @@ impl<C> Places<C> {
         );
     }
 
-    /// Notes that a client's task has ended.
+    /// Frees the slot of a finished task.
     pub(crate) fn leave(&mut self, task: Id) {
         let Some(place) = self.taken.remove(&task) else {
             return;
@@ -118,14 +121,14 @@ impl<C> Places<C> {
         }
     }
 
-    /// Lets the client go that has been idle for longest, if somebody waits for its place. Returns when to ask again, should nothing
-    /// happen before that.
+    /// Evicts the longest-idle client if another is waiting for its slot. Returns when to call this
+    /// again if nothing else happens.
     pub(crate) fn make_room(&mut self, now: Instant) -> Option<Instant> {
-        // One after the other: the end of each is heard of.
+        // Evict one client at a time. The loop calls this again once its task has ended.
         if self.waiting.is_empty() || self.taken.values().any(|place| place.goes) {
             return None;
         }
-        // Whoever waits for the places of its own address has no use for another's.
+        // A client at its per-address limit gains nothing from another address's slot.
         let any = self
             .waiting
             .iter()
@@ -137,7 +140,7 @@ impl<C> Places<C> {
         let idle =
             places.filter_map(|place| Some(((self.rules.idle)(&place.pulse)?, place.task.id())));
         let Some((since, task)) = idle.min_by_key(|(since, _)| *since) else {
-            // Who becomes idle later is due later.
+            // A client that becomes idle later cannot be due before this.
             return Some(now + self.rules.patience);
         };
         if now < since + self.rules.patience {
@@ -155,7 +158,7 @@ impl<C> Places<C> {
         None
     }
 
-    /// Whether an address may have one more place, if there is one.
+    /// Returns whether an address is below its limit of slots.
     fn has_share(&self, client: IpAddr) -> bool {
         is_loopback(client)
             || self
@@ -184,11 +187,11 @@ mod tests {
         give_up: Duration::from_secs(1800),
     };
 
-    /// A port whose clients do nothing but what the test says.
+    /// A port with scripted clients.
     struct Port {
         places: Places<u32>,
         tasks: JoinSet<()>,
-        /// Those that are served, in the order in which they came in.
+        /// The clients being served, in order of admission.
         served: Vec<(u32, Id, Pulse)>,
     }
 
@@ -201,7 +204,7 @@ mod tests {
             }
         }
 
-        /// Has clients come, by their numbers, and lets in whoever may come in.
+        /// Connects the numbered clients and admits as many as possible.
         fn come(&mut self, address: &str, clients: std::ops::Range<u32>) {
             for client in clients {
                 self.places
@@ -219,7 +222,7 @@ mod tests {
             }
         }
 
-        /// Waits until somebody is let go, and lets the next in. Returns who went.
+        /// Waits for an eviction and admits the next client. Returns the evicted one.
         async fn next_goes(&mut self) -> u32 {
             while let Some(later) = self.places.make_room(Instant::now()) {
                 sleep_until(later).await;
@@ -256,14 +259,14 @@ mod tests {
             port.served[at].2.refuse();
             advance(Duration::from_secs(10)).await;
         }
-        // Nobody needs their places for an hour.
+        // No client needs their slots for an hour.
         advance(Duration::from_secs(3600)).await;
         assert_eq!(port.places.make_room(Instant::now()), None);
         port.come("127.0.0.1", 8..10);
         assert_eq!((port.next_goes().await, port.next_goes().await), (5, 2));
         assert_eq!(start.elapsed().as_secs(), 3620, "at once");
         assert_eq!(port.served(), [0, 1, 3, 4, 6, 7, 8, 9]);
-        // All others read, or wait for what is to come.
+        // All other clients are reading, or waiting for data.
         port.come("127.0.0.1", 10..11);
         advance(Duration::from_secs(3600)).await;
         port.served[0].2.refuse();
@@ -288,12 +291,12 @@ mod tests {
         port.come("10.0.0.2", 20..21);
         port.come("::ffff:127.0.0.1", 21..22);
         assert_eq!(port.served()[6..], [20, 21]);
-        // One that waits for the places of its own address has none of another's.
+        // A client at its per-address limit does not evict a client of another address.
         port.served[6].2.refuse();
         advance(Duration::from_secs(600)).await;
         port.served[3].2.refuse();
         assert_eq!((port.next_goes().await, port.served()[7]), (3, 6));
-        // A client of another address has the next one, whose ever it is.
+        // A client from a new address evicts the longest-idle client of any address.
         port.come("10.0.0.3", 30..31);
         assert_eq!((port.next_goes().await, port.served()[7]), (20, 30));
     }

@@ -1,4 +1,4 @@
-//! Whether a client still takes what it is sent.
+//! Tracks whether a client is still reading its responses.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,16 +10,16 @@ use darter_common::lock::lock;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// When a connection last moved.
+/// The activity timestamps of a connection.
 #[derive(Clone, Debug)]
 pub struct Pulse(Arc<Mutex<Beat>>);
 
 #[derive(Clone, Copy, Debug)]
 struct Beat {
     moved: Instant,
-    /// Since when nothing is taken of what there is to send.
+    /// Since when writes have been blocked.
     refuses: Option<Instant>,
-    /// The same of answers that wait for themselves.
+    /// Since when all streams have been blocked by their own flow control.
     leaves_all: Option<Instant>,
 }
 
@@ -32,12 +32,12 @@ impl Pulse {
         })))
     }
 
-    /// Since when nothing has moved either way.
+    /// Returns the time of the last read or write.
     pub fn silent(&self) -> Option<Instant> {
         Some(lock(&self.0).moved)
     }
 
-    /// Since when the client takes nothing of what there is for it; `None` if it takes all that comes.
+    /// Returns since when the client has left pending data unread, or `None` if it is keeping up.
     pub(crate) fn refuses(&self) -> Option<Instant> {
         let Beat {
             refuses,
@@ -47,7 +47,8 @@ impl Pulse {
         refuses.into_iter().chain(leaves_all).min()
     }
 
-    /// Notes whether the client has answers and reads none of them, for protocols in which a connection does not show it.
+    /// Records whether the client has stopped reading all its responses, for protocols where the
+    /// socket does not show this.
     pub(crate) fn leaves_all(&self, leaves: bool) {
         let since = &mut lock(&self.0).leaves_all;
         *since = if leaves {
@@ -71,13 +72,14 @@ impl Pulse {
     }
 }
 
-/// A connection whose pulse is felt. It breaks when the client has taken nothing for too long.
+/// A connection that records its activity. Writes fail once the client has read nothing for too
+/// long.
 #[derive(Debug)]
 pub struct Watched<I> {
     io: I,
     pulse: Pulse,
     give_up: Duration,
-    /// Set when the client first refuses something, and put off for as long as it took something meanwhile.
+    /// Set at the first blocked write, and postponed if the client has read since.
     alarm: Option<Pin<Box<Sleep>>>,
 }
 
@@ -95,7 +97,7 @@ impl<I> Watched<I> {
         self.pulse.clone()
     }
 
-    /// What is watched.
+    /// Returns the underlying connection.
     pub fn get_ref(&self) -> &I {
         &self.io
     }
@@ -188,7 +190,7 @@ mod tests {
         let (pulse, start) = (watched.pulse(), Instant::now());
         watched.write_all(&[0; 10]).await.unwrap();
         assert_eq!(pulse.refuses(), None);
-        // A byte each half a minute.
+        // One byte every 30 seconds.
         let reads = async {
             for _ in 0..10 {
                 sleep(GIVE_UP / 2).await;

@@ -1,4 +1,4 @@
-//! Watches a file on its way to `darter get` or `dfget`, so that it is counted what became of it.
+//! Records metrics for the files that `darter get` and `dfget` request.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use tokio::time::Instant;
 
 use crate::body::{self, AnswerBody, BoxError};
 
-/// One file that such a call has asked for.
+/// One file request.
 pub(crate) struct Call {
     metrics: Arc<Metrics>,
     began: Instant,
-    /// What it has failed by if it ends now; none once the file is sent.
+    /// The failure to count if the request ends now, or `None` once the file has been sent.
     failure: Option<FileFailure>,
 }
 
 impl Call {
-    /// Counts it.
+    /// Counts a new request.
     pub(crate) fn begin(metrics: &Arc<Metrics>) -> Self {
         metrics.files.asked.inc();
         Self {
@@ -31,7 +31,7 @@ impl Call {
         }
     }
 
-    /// Goes on with the answer's body.
+    /// Wraps the response body to track the outcome.
     pub(crate) fn answered(mut self, answer: Response<AnswerBody>) -> Response<AnswerBody> {
         if !answer.status().is_success() {
             self.failure = Some(FileFailure::Source);
@@ -39,7 +39,7 @@ impl Call {
         }
         self.failure = Some(FileFailure::Left);
         if answer.body().is_end_stream() {
-            // Nobody asks an empty body for anything.
+            // An empty body is never polled.
             self.sent();
             return answer;
         }
@@ -90,7 +90,7 @@ impl Body for Watched {
             Some(Err(_)) => this.call.failure = Some(FileFailure::Cut),
             None => {}
         }
-        // Nobody asks a body for more that says that it has ended.
+        // A body that reports its end is not polled again.
         if frame.is_none() || this.body.is_end_stream() {
             this.call.sent();
         }

@@ -1,7 +1,7 @@
-//! Which requests mean the same bytes, by what HTTP says of shared caches (RFC 9111, 3).
+//! Decides which file requests share a task, by HTTP's rules for shared caches (RFC 9111, 3).
 //!
-//! What a client says of its file opens nothing. Its digest, its identifier and its filter are part of the name: whoever says something
-//! else, or says it of another URL, reads another task.
+//! A client's description of a file grants no access. Its digest, identifier and filter are all
+//! part of the task name, so different values or a different URL lead to a different task.
 
 use darter_tracker::TaskId;
 use darter_upstream::{BlobOrigin, Credential, FileVersion};
@@ -13,11 +13,12 @@ use super::Said;
 use super::signed::is_signature;
 use crate::claim;
 
-/// Separates these names from every other use of the hash.
+/// Domain separator for these task names.
 const CONTEXT: &str = "darter: one version of a file";
 
-/// The task of a file that its source has described with `answer`, with a length or without; none if it is not to be shared, or may
-/// change unnoticed. Of a file without a length no digest counts, since its bytes are cut into segments.
+/// Returns the task for a file with the response headers `answer`, or `None` if the file must not
+/// be shared or could change undetected. A file of unknown length is split into segments, so its
+/// digest is ignored.
 pub(super) fn of(
     origin: &BlobOrigin,
     said: &Said,
@@ -30,7 +31,7 @@ pub(super) fn of(
     }
     let digest = said.digest.filter(|_| length.is_some());
     let version = origin.version.as_ref().map(FileVersion::value);
-    // The digest finds out what a weak validator does not.
+    // The digest detects changes that a weak validator misses.
     let version = match (version, digest) {
         (None, None) => return None,
         (None, Some(_)) => answer
@@ -45,11 +46,11 @@ pub(super) fn of(
     name.part(version);
     name.part(&length.unwrap_or_default().to_le_bytes());
     for header in list(answer, &VARY) {
-        // Whatever a client takes, the agent asks for the file as it is.
+        // The agent always requests the file unencoded, whatever the client accepts.
         if header == ACCEPT_ENCODING.as_str() {
             continue;
         }
-        // `*` is no name: the answer depends on something that nobody sees.
+        // `*` means that the response depends on more than the request headers.
         let header: HeaderName = header.parse().ok().filter(|_| header != "*")?;
         name.part(header.as_str().as_bytes());
         origin
@@ -62,7 +63,7 @@ pub(super) fn of(
     let credential = Credential::named(&origin.headers);
     let is_for_all = directives.any(&["public", "s-maxage", "must-revalidate"]);
     if credential != Credential::named(&HeaderMap::new()) && !is_for_all {
-        // For those alone who ask with the same.
+        // Share only among clients with the same credentials.
         name.part(credential.as_bytes());
     }
     if !said.is_by_rule && !said.filter.is_empty() {
@@ -82,7 +83,7 @@ pub(super) fn of(
 struct Name(blake3::Hasher);
 
 impl Name {
-    /// Lengths in front, so that no two lists of parts run together to the same bytes.
+    /// Adds a length-prefixed part, so that different lists of parts never hash alike.
     fn part(&mut self, part: &[u8]) {
         self.0
             .update(&(part.len() as u64).to_le_bytes())
@@ -90,7 +91,7 @@ impl Name {
     }
 }
 
-/// What `Cache-Control` says, without arguments.
+/// The directives of `Cache-Control`, without arguments.
 struct Directives(Vec<String>);
 
 impl Directives {
@@ -113,7 +114,7 @@ impl Directives {
     }
 }
 
-/// The members of a list header, in small letters.
+/// Returns the elements of a list header, in lower case.
 pub(super) fn list(headers: &HeaderMap, name: &HeaderName) -> impl Iterator<Item = String> {
     let values = headers
         .get_all(name)
@@ -130,12 +131,12 @@ pub(super) fn list(headers: &HeaderMap, name: &HeaderName) -> impl Iterator<Item
         .into_iter()
 }
 
-/// The name in `name=value`.
+/// Returns the name in `name=value`.
 fn parameter(pair: &str) -> &str {
     pair.split('=').next().unwrap_or_default()
 }
 
-/// A URL without the parameters that do not tell files apart.
+/// Removes the query parameters that do not identify the file.
 fn filtered(url: &str, filter: &[String]) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();
@@ -148,7 +149,8 @@ fn filtered(url: &str, filter: &[String]) -> String {
         .copied()
         .filter(|pair| !is_signature(names.clone(), parameter(pair)))
         .collect();
-    // A client can make any URL look signed, so it is another name than that of the plain one. No URL has a blank.
+    // A client can make any URL look signed, so the name must differ from the plain URL's. A URL
+    // cannot contain a space.
     let signed = if left.len() < told.len() {
         "signed "
     } else {

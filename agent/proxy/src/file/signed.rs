@@ -1,19 +1,21 @@
-//! Parameters by which a URL is signed for one asker. They are a credential, and tell no files apart.
+//! Recognises the query parameters of signed URLs. They are credentials and do not identify the
+//! file.
 //!
-//! Each source is still asked with the client's own URL, so that an expired signature opens nothing.
+//! The source is still checked with the client's full URL, so an expired signature grants no
+//! access.
 
-/// One way to sign URLs.
+/// A URL signing scheme.
 struct Scheme {
-    /// All of these are there if a URL is signed so.
+    /// A URL uses this scheme if it has all of these parameters.
     marks: &'static [&'static str],
-    /// These belong to the signature.
+    /// Parameters that belong to the signature.
     names: &'static [&'static str],
-    /// And what begins like this.
+    /// Parameters with this prefix also belong to the signature.
     prefix: Option<&'static str>,
 }
 
-/// The schemes of S3 (versions 4 and 2), Google Cloud Storage (the same), CloudFront, and Azure's shared access signatures, in small
-/// letters.
+/// The schemes of S3 and Google Cloud Storage (versions 4 and 2), CloudFront, and Azure's shared
+/// access signatures, in lower case.
 const SCHEMES: [Scheme; 5] = [
     Scheme {
         marks: &["x-amz-signature", "x-amz-date"],
@@ -51,7 +53,7 @@ const SCHEMES: [Scheme; 5] = [
     },
 ];
 
-/// Whether a parameter belongs to the signature of a URL with these parameters.
+/// Returns whether `name` belongs to the signature of a URL with the parameters `all`.
 pub(super) fn is_signature<'a>(all: impl Iterator<Item = &'a str> + Clone, name: &str) -> bool {
     let has = |mark: &&str| all.clone().any(|name| name.eq_ignore_ascii_case(mark));
     let name = name.to_ascii_lowercase();
@@ -85,7 +87,7 @@ mod tests {
             ),
             ("Policy=a&Signature=b&Key-Pair-Id=c&size=large", "size"),
             ("sv=2022&sr=b&sp=r&se=x&sig=y&snapshot=z", "snapshot"),
-            // These may mean anything.
+            // These are incomplete, so they could mean anything.
             ("Signature=1", "Signature"),
             ("sig=1&sv=2", "sig sv"),
             ("X-Amz-Date=1", "X-Amz-Date"),

@@ -1,8 +1,9 @@
-//! The one thing about a request's head that the HTTP/1 library takes back before anybody sees it: that there was a length
-//! beside chunks. Two readers could take such a request for different ones.
+//! Detects requests with both `Content-Length` and `Transfer-Encoding`. Two parsers could frame
+//! them differently, and the HTTP/1 library drops the length before the handler sees it.
 //!
-//! [`watch`] stands between the library and the connection and looks at the heads that pass. It follows lengths from head to
-//! head, and stops at the first request that is chunked: whoever serves the connection closes it after that one.
+//! [`watch`] sits between the connection and the library and inspects each request head. It skips
+//! bodies by their length and stops at the first chunked request. The caller must close the
+//! connection after that request.
 
 use std::str;
 use std::sync::Arc;
@@ -14,20 +15,20 @@ use tokio_util::io::InspectReader;
 
 use super::{HEADER_BYTES_MAX, HEADERS_MAX};
 
-/// Whether a connection has brought a head with both a length and a coding. What else came in the same breath is not told
-/// apart from it.
+/// Whether a connection has sent a head with both a length and a transfer coding. The flag also
+/// affects other requests received in the same read.
 #[derive(Clone, Default)]
 pub(crate) struct FramedTwice(Arc<AtomicBool>);
 
 impl FramedTwice {
-    /// Asked for each request, it is true before the one that it is about.
+    /// Returns the flag, which is set before the offending request reaches its handler.
     pub(crate) fn was_seen(&self) -> bool {
-        // Whoever reads the connection asks, so that nothing has to be ordered.
+        // The task that reads the connection is also the caller, so no ordering is needed.
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Looks at the heads that a connection brings.
+/// Wraps a connection to inspect its request heads.
 pub(crate) fn watch<I: AsyncRead>(io: I) -> (InspectReader<I, impl FnMut(&[u8])>, FramedTwice) {
     let mut watcher = Watcher::new();
     let twice = watcher.twice.clone();
@@ -42,14 +43,14 @@ struct Watcher {
     twice: FramedTwice,
 }
 
-/// What the next byte belongs to.
+/// The role of the next byte.
 enum Next {
-    /// A head, of which this has come.
+    /// A head, with the bytes received so far.
     Head(Vec<u8>),
-    /// A body, with the number of bytes that are to come.
+    /// A body, with the number of bytes remaining.
     Body(u64),
-    /// Nothing that is looked at: a request that is chunked, or that the library refuses as well, is the last one of its
-    /// connection; and what is no HTTP, as in a tunnel, has no heads.
+    /// Nothing more is inspected. A chunked or invalid request is the last on its connection, and
+    /// non-HTTP data, as in a tunnel, has no heads.
     Unwatched,
 }
 
@@ -79,7 +80,7 @@ impl Watcher {
                     let before = head.len();
                     let fits = bytes.len().min(HEADER_BYTES_MAX - before);
                     head.extend_from_slice(&bytes[..fits]);
-                    // A head ends with a line.
+                    // A head can only end at a newline.
                     let read = if bytes[..fits].contains(&b'\n') {
                         read(head)
                     } else {
@@ -87,7 +88,7 @@ impl Watcher {
                     };
                     match read {
                         Read::Partial if head.len() < HEADER_BYTES_MAX => return,
-                        // One that is longer is refused by the library.
+                        // The library rejects longer heads.
                         Read::Partial => self.next = Next::Unwatched,
                         Read::Whole { length, next } => {
                             bytes = bytes
@@ -106,19 +107,19 @@ impl Watcher {
     }
 }
 
-/// What bytes are as a head.
+/// The result of parsing a head.
 enum Read {
     Partial,
-    /// So many of them are one, and that is what follows.
+    /// A complete head of `length` bytes, followed by `next`.
     Whole {
         length: usize,
         next: Next,
     },
-    /// They have a length and a coding.
+    /// A head with both a length and a transfer coding.
     Twice,
 }
 
-/// Reads as the library does, with the same parser.
+/// Parses a head with the same parser that the library uses.
 fn read(bytes: &[u8]) -> Read {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
@@ -144,13 +145,13 @@ fn read(bytes: &[u8]) -> Read {
         (true, Some(_)) => return Read::Twice,
         (true, None) => Next::Unwatched,
         (false, None) => Next::Head(Vec::new()),
-        // Lengths that differ are refused by the library, and so is what is no number.
+        // The library rejects conflicting and non-numeric lengths.
         (false, Some(length)) => number(length.value).map_or(Next::Unwatched, Next::Body),
     };
     Read::Whole { length, next }
 }
 
-/// Digits alone: `parse` would take a sign.
+/// Accepts only digits; `parse` would also accept a sign.
 fn number(value: &[u8]) -> Option<u64> {
     let digits = value.iter().all(u8::is_ascii_digit);
     str::from_utf8(value).ok().filter(|_| digits)?.parse().ok()
@@ -164,7 +165,7 @@ mod tests {
     const GET: &str = "GET / HTTP/1.1\r\nhost: h\r\n\r\n";
     const TWICE: &str = "POST / HTTP/1.1\r\nTransfer-encoding: x\r\ncontent-LENGTH: y\r\n\r\n";
 
-    /// What is found in a text that comes in parts of this size.
+    /// Feeds `text` to a watcher in chunks of `step` bytes and returns its flag.
     fn seen(text: &str, step: usize) -> bool {
         let mut watcher = Watcher::new();
         text.as_bytes()
@@ -196,9 +197,9 @@ mod tests {
             ),
             (GET.to_owned(), false),
             (body, false),
-            // The last of its connection.
+            // The last request on its connection.
             (chunked, false),
-            // What the library refuses.
+            // The library rejects these.
             (format!("no request\r\n\r\n{TWICE}"), false),
             (
                 format!("POST / HTTP/1.1\r\ncontent-length: +5\r\n\r\n{TWICE}"),

@@ -1,4 +1,5 @@
-//! Clients that do not trust the certificate of this agent: everybody's first mistake, and the agent's log is where it is looked for.
+//! Warns about clients that do not trust the agent's certificate. This is the most common setup
+//! mistake, and operators look for it in the agent's log.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -10,13 +11,13 @@ use lru::LruCache;
 
 use crate::address::Endpoint;
 
-/// Pause between two log lines about one host: docker tries again and again.
+/// Minimum interval between warnings for one host, because Docker retries repeatedly.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// Hosts remembered; the one that was longest quiet is forgotten first, and may then be logged again.
+/// Number of hosts tracked. The least recently seen is evicted and may then be logged again.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(100).unwrap();
 
-/// For which hosts it was said lately.
+/// The time of the last warning for each host.
 pub(super) struct Distrust(Mutex<LruCache<Endpoint, Instant>>);
 
 impl Distrust {
@@ -24,7 +25,7 @@ impl Distrust {
         Self(Mutex::new(LruCache::new(HOSTS_MAX)))
     }
 
-    /// Says what to do, if that was not said for this host lately. Returns whether it was said.
+    /// Logs the fix, unless it was logged recently for this host. Returns whether it logged.
     pub(super) fn note(&self, host: &Endpoint, now: Instant) -> bool {
         let mut said = lock(&self.0);
         if said

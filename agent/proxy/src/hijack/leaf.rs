@@ -15,19 +15,21 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::tls::{Identity, Pair, TlsError};
 
-/// How long a leaf is valid. A stolen one is of use for no longer.
+/// Lifetime of a leaf. It limits the damage from a stolen one.
 const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How much earlier a leaf's validity begins, for clients (containers, virtual machines) whose clocks are behind.
+/// How far a leaf is backdated, for clients (containers, virtual machines) whose clocks are behind.
 const BACKDATED: Duration = Duration::from_secs(60 * 60);
 
-/// A leaf with less than this left is replaced, so that none expires during a handshake or a client's session.
+/// A leaf is replaced this long before it expires, so that it outlasts a handshake or session.
 const REPLACED_BEFORE: Duration = Duration::from_secs(60 * 60);
 
-/// Leaves kept; the least recently used goes. Minting another takes well under a millisecond.
+/// Number of cached leaves. The least recently used is evicted; minting takes well under a
+/// millisecond.
 const LEAVES_MAX: NonZeroUsize = NonZeroUsize::new(100).unwrap();
 
-/// Why a CA is of no use. The operator's mistake, apart from [`LeafError::Mint`]; nothing changed.
+/// An unusable CA or leaf. Mostly a configuration error, with exceptions such as
+/// [`LeafError::Mint`].
 #[derive(Debug, thiserror::Error)]
 pub enum LeafError {
     /// The certificate cannot be read.
@@ -36,13 +38,13 @@ pub enum LeafError {
     /// The key cannot be read.
     #[error("the CA key cannot be read")]
     Key(#[source] rcgen::Error),
-    /// The key is another certificate's.
+    /// The key belongs to another certificate.
     #[error("the CA key does not belong to the CA certificate")]
     OtherKey,
-    /// A leaf could not be signed, for example because the host is no name that a certificate can hold.
+    /// A leaf could not be signed, for example because the host is not a valid certificate name.
     #[error("no certificate can be minted")]
     Mint(#[source] rcgen::Error),
-    /// A minted leaf was not accepted by the TLS library. A defect here.
+    /// The TLS library rejected a minted leaf. This is a bug.
     #[error("a minted certificate cannot be used")]
     Unusable(#[source] TlsError),
 }
@@ -51,8 +53,8 @@ pub enum LeafError {
 pub(super) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     chain: Vec<CertificateDer<'static>>,
-    /// All leaves have this key, made at start and never written anywhere. It is not the CA's: a leaf's key is in use
-    /// with every handshake, the CA's only to sign.
+    /// The key of all leaves, generated at startup and never stored. It is used in every handshake,
+    /// whereas the CA's key only signs certificates.
     leaf_key: KeyPair,
     leaves: Mutex<LruCache<String, Leaf>>,
 }
@@ -63,7 +65,7 @@ struct Leaf {
 }
 
 impl Authority {
-    /// The CA, or `None` if the certificate is not one that may issue others.
+    /// Returns the CA, or `None` if the certificate may not issue others.
     pub(super) fn new(pair: &Pair) -> Result<Option<Self>, LeafError> {
         let first = pair.chain.first().ok_or(LeafError::Certificate)?;
         let (_, certificate) =
@@ -85,9 +87,11 @@ impl Authority {
         }))
     }
 
-    /// The leaf for a host, from the cache or newly minted. `host` is a name or an address, without brackets.
+    /// Returns a cached or newly minted leaf for `host`, which is a name or an address without
+    /// brackets.
     pub(super) fn leaf(&self, host: &str, now: SystemTime) -> Result<Identity, LeafError> {
-        // Nothing is awaited under the lock, and minting is short; two handshakes for one host share one leaf.
+        // Minting is quick and synchronous. Holding the lock lets concurrent handshakes share one
+        // leaf.
         let mut leaves = lock(&self.leaves);
         if let Some(leaf) = leaves
             .get(host)
@@ -115,7 +119,8 @@ impl Authority {
     ) -> Result<Identity, LeafError> {
         // An address becomes an IP name, everything else a DNS name.
         let mut params = CertificateParams::new([host.to_owned()]).map_err(LeafError::Mint)?;
-        // Clients go by the alternative name alone. GnuTLS takes a common name for a host's as well, which the CA may not vouch for.
+        // Clients use only the alternative name. Omit the common name: GnuTLS treats it as a host
+        // name, which the CA may not be allowed to sign.
         params.distinguished_name = DistinguishedName::new();
         params
             .distinguished_name
@@ -171,7 +176,7 @@ mod tests {
         );
     }
 
-    /// The median, so that a machine with other work is no failure.
+    /// Checks the median, so that a busy machine does not fail the test.
     #[test]
     fn a_leaf_is_minted_within_five_milliseconds() {
         let authority = Authority::new(&ca(&KeyPair::generate().unwrap()))

@@ -1,5 +1,5 @@
-//! The hub's lists of files. Each entry hints at the hub's other protocol, by which clients would fetch the file past the agent
-//! without asking for it here at all.
+//! Rewrites the hub's file listings. Each entry has a hint at the hub's other protocol, with which
+//! clients would bypass the agent entirely.
 
 use bytes::Bytes;
 use darter_upstream::ProxyBody;
@@ -13,19 +13,19 @@ use crate::body::{self, AnswerBody};
 use crate::pass::Read;
 use crate::respond::Refusal;
 
-/// The hint in an entry.
+/// The key of the hint in an entry.
 const HINT: &str = "xetHash";
 
-/// Bytes of a list that are looked at: a page has 1,000 entries of some 300 bytes.
+/// Maximum size of a listing to rewrite. A page has 1,000 entries of about 300 bytes.
 const LISTING_BYTES_MAX: usize = 16 << 20;
 
-/// Whether a path of the hub's is that of a list.
+/// Returns whether a hub path is a listing.
 pub(super) fn is(path: &str) -> bool {
     path.starts_with("/api/") && (path.contains("/tree/") || path.contains("/paths-info/"))
 }
 
 impl Proxy {
-    /// Passes a list on, without the hints.
+    /// Forwards a listing without its hints.
     pub(super) async fn hub_listing(
         &self,
         request: Request<ProxyBody>,
@@ -46,7 +46,8 @@ impl Proxy {
     }
 }
 
-/// The list without hints; none if it has none. Files that are too large for the agent's clients keep theirs.
+/// Returns the listing without hints, or `None` if it is unchanged. Files too large for plain HTTP
+/// keep their hints.
 fn without_hints(list: &[u8]) -> Option<Bytes> {
     let mut list: Value = serde_json::from_slice(list).ok()?;
     let mut any = false;

@@ -1,5 +1,5 @@
-//! What the hub has said about files, and to whom: a GET that follows a HEAD asks nothing again, and while the hub is down the
-//! clients that it has let in keep what the cluster has.
+//! Caches the hub's file metadata per client. A GET after a HEAD needs no second check, and
+//! authorized clients can still read the cluster's copy while the hub is down.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -13,16 +13,16 @@ use tokio::time::Instant;
 
 use super::File;
 
-/// How long a yes counts, as for blobs.
+/// Lifetime of a grant, the same as for blobs.
 const YES_TIME: Duration = Duration::from_secs(60);
 
-/// How long it counts while the hub is down.
+/// Lifetime of a grant while the hub is down.
 const OUTAGE_TIME: Duration = Duration::from_secs(24 * 3600);
 
-/// Answers that are kept: those of some models.
+/// Number of cached files: enough for several models.
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// Who asked for what.
+/// A URL and the client's credentials.
 type Question = (String, Credential);
 
 #[derive(Debug)]
@@ -33,12 +33,12 @@ impl Seen {
         Self(Mutex::new(LruCache::new(FILES_MAX)))
     }
 
-    /// What the hub said of a file to this client within the last minute.
+    /// Returns the metadata that the hub sent for this client within the last minute.
     pub(super) fn lately(&self, head: &Parts) -> Option<File> {
         self.within(head, YES_TIME)
     }
 
-    /// The same within the last day.
+    /// Returns the metadata that the hub sent for this client within the last day.
     pub(super) fn while_down(&self, head: &Parts) -> Option<File> {
         self.within(head, OUTAGE_TIME)
     }

@@ -1,4 +1,5 @@
-//! HTTP/2, for clients inside a tunnel: many requests over one connection, within the bounds that many connections have.
+//! HTTP/2 for clients inside a hijacked tunnel. Streams are subject to the same limits as
+//! connections.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -23,26 +24,30 @@ use super::{Arrival, BUFFER_BYTES_MAX, CLOSE_TIMEOUT, HEADERS_TIMEOUT, IDLE_TIME
 use crate::Proxy;
 use crate::framing::{HEADER_BYTES_MAX, join_cookies};
 
-/// Requests at a time over one connection; a client holds back the others. The least that clients may expect (RFC 9113,
-/// section 6.5.2), and far more layers than Docker or containerd pull at once.
+/// Maximum number of concurrent requests per connection; the client queues the rest. This is the
+/// recommended minimum (RFC 9113, section 6.5.2), and far more layers than Docker or containerd
+/// pull at once.
 const STREAMS_MAX: u32 = 100;
 
-/// Bytes of a client's body that wait for an upstream, per request. Enough for clients a millisecond away: 64 MB/s each.
+/// Request body bytes buffered per stream. This allows 64 MB/s each at a round trip of one
+/// millisecond.
 const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 
-/// The same per connection: what a client with many uploads can make the agent hold.
+/// Request body bytes buffered per connection. This bounds the memory for a client with many
+/// uploads.
 const CONNECTION_WINDOW_BYTES: u32 = 256 * 1024;
 
-/// Requests that a client took back before they were looked at. With more, the connection is closed: nobody who wants
-/// answers does that (CVE-2023-44487).
+/// Maximum number of streams that a client resets before they are accepted. Legitimate clients stay
+/// below it, so more close the connection (CVE-2023-44487).
 const TAKEN_BACK_MAX: usize = 20;
 
-/// Requests that were malformed and ended by the agent, not yet forgotten. With more, the connection is closed
+/// Maximum number of malformed streams that the agent has reset. More close the connection
 /// (CVE-2025-8671).
 const MALFORMED_MAX: usize = 20;
 
 impl Proxy {
-    /// Answers the requests of a connection until it ends, has none for too long, or `stop` lets the last ones finish.
+    /// Serves HTTP/2 requests until the connection ends or is idle for too long. After `stop`, open
+    /// requests may finish.
     pub(crate) async fn streams<I>(
         self: &Arc<Self>,
         io: I,
@@ -67,7 +72,7 @@ impl Proxy {
                 )
             }
         });
-        // The requests, each a task that ends with the connection.
+        // One task per request. They end with the connection.
         let tasks = Arc::default();
         let open = Arc::new(watch::Sender::new(0));
         let spawner = Spawner {
@@ -99,7 +104,7 @@ impl Proxy {
             }
             () = idle(&mut open) => {
                 connection.as_mut().graceful_shutdown();
-                // Whoever does not even take leave is not waited for.
+                // Do not wait for a client that ignores the shutdown.
                 timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))
             }
         };
@@ -109,7 +114,8 @@ impl Proxy {
     }
 }
 
-/// Ends when a connection has no requests for too long; at first it may take as long as the headers of the first one.
+/// Completes once the connection has had no requests for too long. The first request has the
+/// shorter header timeout.
 async fn idle(open: &mut watch::Receiver<usize>) {
     let mut patience = HEADERS_TIMEOUT;
     loop {
@@ -129,14 +135,14 @@ async fn idle(open: &mut watch::Receiver<usize>) {
     }
 }
 
-/// Starts the requests of one connection.
+/// Spawns the request tasks of one connection.
 #[derive(Clone)]
 struct Spawner {
-    /// They hold a spawner, so that it must not hold them.
+    /// Weak, because the tasks hold a spawner.
     tasks: Weak<Mutex<JoinSet<()>>>,
-    /// How many there are.
+    /// The number of open requests.
     open: Arc<watch::Sender<usize>>,
-    /// Turns, of which all connections have one supply.
+    /// Request permits, shared by all connections.
     turns: Arc<Semaphore>,
 }
 

@@ -1,5 +1,5 @@
-//! Whether a client of HTTP/2 reads any of its answers. Its connection does not show that: each answer waits for itself, and what the
-//! two ends say about the connection goes on.
+//! Tracks whether an HTTP/2 client reads any of its responses. The socket does not show this: each
+//! stream has its own flow control, and control frames keep flowing.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use super::PLACES;
 use crate::clients::pulse::Pulse;
 
-/// The answers of one connection.
+/// The responses of one connection.
 #[derive(Clone)]
 pub(super) struct Answers {
     count: Arc<Mutex<Count>>,
@@ -23,7 +23,7 @@ pub(super) struct Answers {
 #[derive(Default)]
 struct Count {
     open: usize,
-    /// Those whose client has not taken yet what came last.
+    /// Responses whose latest frame the client has not read yet.
     unread: usize,
 }
 
@@ -35,7 +35,7 @@ impl Answers {
         }
     }
 
-    /// Counts an answer until it is dropped.
+    /// Counts a response until the returned value is dropped.
     pub(super) fn begin(&self) -> Answer {
         self.change(|count| count.open += 1);
         Answer {
@@ -51,7 +51,8 @@ impl Answers {
             .leaves_all(count.open > 0 && count.unread == count.open);
     }
 
-    /// Ends when the client has read nothing for too long, which is sooner where others wait for `turns`.
+    /// Completes once the client has read nothing for too long. The timeout is shorter when `turns`
+    /// is exhausted.
     pub(super) async fn given_up(&self, turns: &Semaphore) {
         loop {
             let now = Instant::now();
@@ -67,7 +68,7 @@ impl Answers {
     }
 }
 
-/// One of them.
+/// One open response.
 pub(super) struct Answer {
     of: Answers,
     unread: bool,
@@ -87,7 +88,7 @@ impl Answer {
         }
     }
 
-    /// Follows how the answer's body is read.
+    /// Wraps the response body to track reads.
     pub(super) fn of<B>(self, body: B) -> Followed<B> {
         Followed { body, answer: self }
     }
@@ -100,7 +101,7 @@ impl Drop for Answer {
     }
 }
 
-/// A body that is asked for more when the client has room for it.
+/// A tracked body. It is polled only when the client can accept more data.
 pub(super) struct Followed<B> {
     body: B,
     answer: Answer,
@@ -150,7 +151,7 @@ mod tests {
     async fn who_reads_one_of_its_answers_is_no_idler() {
         let answers = Answers::new(Pulse::new());
         let (mut one, mut other) = (body(&answers), body(&answers));
-        // Nothing has come yet that could be read.
+        // There is nothing to read yet.
         assert_eq!(answers.pulse.refuses(), None);
         one.frame().await.unwrap().unwrap();
         assert_eq!(answers.pulse.refuses(), None);
