@@ -1,8 +1,10 @@
-//! What an operator wants of several members at once: to have a task before anybody asks for it, or to forget it.
+//! Operator commands that go to several members at once: fetch a task ahead of demand, or remove
+//! it.
 //!
-//! A command names a task and nothing else. So a member gets the task from others, and never from an address that somebody sent it.
+//! A command names only a task. A member therefore fetches the task from its peers, never from an
+//! address in a message.
 //!
-//! Not here: what is to be spread (`preheat`), and who may ask for that (`admin`).
+//! `preheat` chooses the tasks to distribute, and `admin` authorizes the operator.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,29 +26,31 @@ use tokio::sync::watch;
 use crate::gossip::{Member, Roster, zone_number};
 use crate::pull::Flights;
 
-/// Members that carry commands out at a time; the others come after them, when more members can give them what they are to get.
+/// Members that run commands at the same time. The rest start later, when more peers can serve
+/// them.
 const MEMBERS_AT_ONCE: usize = 128;
 
-/// Tasks that one member gets at a time: as many layers as container runtimes ask for.
+/// Tasks that one member fetches at a time. Container runtimes request this many layers at once.
 const TASKS_AT_ONCE: usize = 3;
 
-/// How often a member says that it is at work.
+/// How often a member reports that it is still working.
 const WORKING_EVERY: Duration = Duration::from_secs(1);
 
-/// Pulls that a member begins for one command: one ends early where nobody has had a turn for it for some seconds.
+/// Pulls that a member starts for one command. A pull ends early if no peer offers it a turn for a
+/// few seconds.
 const ATTEMPTS: usize = 3;
 
-/// Pause between two of them.
+/// The delay between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Which members are meant. The one that is asked is always among them.
+/// The members that a command applies to. The member that the operator contacts is always included.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Nodes {
-    /// All.
+    /// Every member.
     All,
-    /// So many, the asked one counted.
+    /// This many members, including the contacted one.
     Some(NonZeroUsize),
-    /// Those with this `node.zone`.
+    /// The members with this `node.zone`.
     Zone(String),
 }
 
@@ -75,16 +79,16 @@ impl fmt::Display for Nodes {
     }
 }
 
-/// How members have carried something out.
+/// The results of a command across members.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Members that have done it.
+    /// The number of members that completed it.
     pub done: usize,
-    /// `Remove`: it is being pulled or read there, and stays.
+    /// For `Remove`: members that keep the task because they are pulling or reading it.
     pub in_use: Vec<SocketAddr>,
-    /// They did not answer, could not do it, or are of an earlier release.
+    /// Members that did not respond, failed, or run an earlier release.
     pub failed: Vec<SocketAddr>,
-    /// Those of `failed` that are of an earlier release, which knows no commands: asking again changes nothing.
+    /// The subset of `failed` whose release does not support commands. Retrying does not help.
     pub earlier: Vec<SocketAddr>,
 }
 
@@ -103,7 +107,7 @@ impl Report {
     }
 }
 
-/// Gives commands to other members.
+/// Sends commands to other members.
 #[derive(Clone)]
 pub struct Commander {
     transport: Transport,
@@ -111,18 +115,19 @@ pub struct Commander {
 }
 
 impl Commander {
-    /// One that reaches those in `roster`.
+    /// Creates a commander for the members in `roster`.
     #[must_use]
     pub fn new(transport: Transport, roster: watch::Receiver<Arc<Roster>>) -> Self {
         Self { transport, roster }
     }
 
-    /// The other members that are meant. Of some, those that are asked first for `task`: the same ones each time.
+    /// Returns the other members that `nodes` selects. A count selects the highest ranks for
+    /// `task`, so the choice is stable.
     pub fn others(&self, nodes: &Nodes, task: &TaskId) -> Vec<Member> {
         others(&self.roster.borrow().members, nodes, task)
     }
 
-    /// Has each of `members` get all of `tasks`, and tells `done` of each that has them.
+    /// Makes each of `members` fetch all `tasks`. Calls `done` once for each member that succeeds.
     pub async fn fetch(
         &self,
         members: Vec<Member>,
@@ -139,7 +144,7 @@ impl Commander {
         self.each(members, &commands, done).await
     }
 
-    /// Has all other members forget `task`.
+    /// Makes all other members remove `task`.
     pub async fn remove(&self, task: TaskId) -> Report {
         self.each(
             self.others(&Nodes::All, &task),
@@ -166,7 +171,8 @@ impl Commander {
         report
     }
 
-    /// Gives a member some commands; tells how it went, or the first thing that went another way; see [`Self::give`].
+    /// Sends `commands` to one member. Returns the first reply other than `Done`, or else `Done`;
+    /// see [`Self::give`].
     async fn give_all(
         &self,
         member: Member,
@@ -185,7 +191,8 @@ impl Commander {
         (member.peer, Some(CommandReply::Done))
     }
 
-    /// Gives a member a command. None if it does not know what that is: it ends the stream without a word then.
+    /// Sends one command. Returns `None` if the member closes the stream without a reply, which
+    /// means that it does not support commands.
     async fn give(&self, member: Member, command: Command) -> Option<CommandReply> {
         let exchange = async {
             let mut stream = self
@@ -197,7 +204,7 @@ impl Commander {
                 .await?;
             stream.send(&Open::Command(command)).await?;
             let mut last = None;
-            // A connection that is dead ends this.
+            // A dead connection ends this loop.
             while let Some(reply) = stream.receive::<CommandReply>().await? {
                 last = Some(reply);
                 if reply != CommandReply::Working {
@@ -230,7 +237,7 @@ fn others(members: &BTreeMap<NodeId, Member>, nodes: &Nodes, task: &TaskId) -> V
     }
 }
 
-/// Carries out what `peer` was told by its operator, and says so.
+/// Runs an operator's command that `peer` forwarded, and replies with the result.
 pub(crate) async fn obey(
     (peer, command): (NodeId, Command),
     flights: &Arc<Flights>,
@@ -242,7 +249,7 @@ pub(crate) async fn obey(
     loop {
         match tokio::time::timeout(WORKING_EVERY, &mut work).await {
             Ok(reply) => return stream.send_last(&reply).await,
-            // Who does not listen any more ends it.
+            // The work is cancelled if the peer stops listening.
             Err(_) => stream.send(&CommandReply::Working).await?,
         }
     }
@@ -265,7 +272,7 @@ async fn carry_out(command: Command, flights: &Arc<Flights>, store: &Arc<Store>)
     }
 }
 
-/// Removes a task from this node's cache, of which the cluster hears.
+/// Removes a task from this node's cache. The removal is announced to the cluster.
 pub async fn remove(task: TaskId, store: &Arc<Store>) -> CommandReply {
     let store = store.clone();
     match tokio::task::spawn_blocking(move || store.remove(&task)).await {
@@ -330,7 +337,7 @@ mod tests {
         }
     }
 
-    /// What a stream can begin with for a member of 7d49ef7.
+    /// The first frame of a stream, as a member built from 7d49ef7 decodes it.
     #[derive(Debug, serde::Deserialize)]
     enum OpenThen {
         _Call,
@@ -339,7 +346,7 @@ mod tests {
         _Ask,
     }
 
-    /// A member that this one can reach.
+    /// Creates a member that listens on loopback.
     fn member(seed: u8, mode: Mode) -> (Transport, Member) {
         let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
         let key = NodeKey::new(&keys, &[seed; 32], 1).unwrap();

@@ -1,12 +1,13 @@
-//! Who is in the cluster and who has which task: the socket, the clock and the randomness around
+//! Cluster membership and task holdings: the socket, clock and randomness around
 //! [`darter_swarm::membership`] and [`darter_swarm::holdings`].
 //!
-//! One task owns all of it: `drive` takes datagrams, deadlines and wishes to the core and carries out what it decides.
-//! `socket` is the UDP socket, `outbox` holds back what this node wants to say faster than gossip carries it, `alone` is what
-//! a node says that finds nobody. The [`Gossip`] handle only reads what that task has published, or sends it a wish.
+//! One tokio task owns all state. `drive` feeds datagrams, deadlines and requests to the core and
+//! executes its decisions. `socket` is the UDP socket, `outbox` rate-limits this node's events, and
+//! `alone` reports that no member can be found. The [`Gossip`] handle only reads the state that the
+//! task publishes, or sends it a request.
 //!
-//! Not here: which nodes may speak about a task (its home says so), where seeds come from (discovery), what is done
-//! with a member that died (the data path has its own deadlines and does not wait for this).
+//! A task's home decides which nodes may announce it, and discovery supplies the seeds. The data
+//! path handles dead members with its own deadlines and does not wait for gossip.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -40,53 +41,56 @@ pub use darter_swarm::membership::{Member, MembershipEvent, Roster};
 use drive::{Driver, Wish};
 use socket::Socket;
 
-/// Wishes under way to the owner task, which takes them at once; beyond that, events are dropped and counted.
+/// Requests queued for the gossip task, which drains them at once. Events beyond this are dropped
+/// and counted.
 const WISHES_MAX: usize = 256;
-/// News kept for a receiver that lags; it is told how much it missed and reads the roster instead.
+/// Events buffered for a lagging receiver. Beyond this it gets the number that it missed and reads
+/// the roster instead.
 const NEWS_MAX: usize = 1024;
-/// How long leaving takes at the most, whatever the network does.
+/// The longest time that leaving takes, regardless of the network.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What gossip is told by the configuration.
+/// The gossip configuration.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Where to listen. Port 0 takes a free one.
+    /// The listen address. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// The address that others reach this node at.
+    /// The address at which other members reach this node.
     pub advertise: IpAddr,
-    /// Whether that was merely found. Then the address by which the network of the seeds knows this node takes its place.
+    /// Whether `advertise` was detected, not configured. If so, this node's address on the seeds'
+    /// network replaces it.
     pub advertise_found: bool,
-    /// The port that it answers peers at.
+    /// The port on which this node serves peers.
     pub peer_port: u16,
-    /// What this node is there for.
+    /// This node's role.
     pub role: Role,
-    /// The number of its zone; 0 is none.
+    /// This node's zone number, or 0 for no zone.
     pub zone: u16,
 }
 
-/// The number that members tell each other of `node.zone`. They only compare it, and two zones of some hundred that share one merely
-/// look near.
+/// Returns the number that represents `node.zone` in gossip. Members only compare these numbers, so
+/// a collision among a few hundred zones only makes two zones look close.
 #[must_use]
 pub fn zone_number(name: &str) -> u16 {
     let hash = blake3::hash(name.as_bytes());
     u16::from_le_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]).max(1)
 }
 
-/// Why gossip did not start. Nothing runs then.
+/// The reason gossip failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
-    /// The address is taken or not this host's; the operator's to solve.
+    /// The address is in use or does not belong to this host. The operator has to fix it.
     #[error("cannot listen for gossip at {address}")]
     Bind {
-        /// What was asked for.
+        /// The requested address.
         address: SocketAddr,
-        /// What the system said.
+        /// The error from the operating system.
         source: io::Error,
     },
-    /// Nobody could send anything there; the operator's mistake.
+    /// The advertised address cannot receive packets. This is a configuration error.
     #[error("{0} is not an address that others can reach this node at")]
     Advertise(IpAddr),
-    /// The system gave no random numbers.
+    /// The system's random number generator failed.
     #[error("the system gives no random numbers")]
     Randomness,
     /// The crypto library failed.
@@ -94,7 +98,8 @@ pub enum GossipError {
     Membership(#[from] MembershipError),
 }
 
-/// A running gossip task. Dropping it stops the task without telling anybody; [`Self::leave`] is the polite way.
+/// A handle to the gossip task. Dropping it stops the task without notifying other members;
+/// [`Self::leave`] shuts down gracefully.
 pub struct Gossip {
     local: SocketAddr,
     wishes: mpsc::Sender<Wish>,
@@ -108,12 +113,14 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Binds the socket and starts the task; must be called within a tokio runtime. The boot epoch is the one that
-    /// `node` was made for. `seeds`, a running [`darter_discovery::Discovery`] or a list that somebody keeps, is followed for
-    /// as long as its sender lives, and told whether a member has answered; this node's own address in it is ignored.
+    /// Binds the socket and starts the task. Must be called within a tokio runtime.
+    ///
+    /// The boot epoch comes from `node`. `seeds` is a running [`darter_discovery::Discovery`] or a
+    /// list that the caller maintains. The task follows it as long as its sender lives, and reports
+    /// back whether a member has responded. This node's own address in it is ignored.
     ///
     /// # Errors
-    /// Says what the operator or the system must change.
+    /// The error names the problem with the configuration or the system.
     pub fn start(
         settings: &Settings,
         keys: Arc<ClusterKeys>,
@@ -177,46 +184,49 @@ impl Gossip {
         })
     }
 
-    /// Where the socket listens.
+    /// Returns the address that the socket is bound to.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.local
     }
 
-    /// The live members, always as of now.
+    /// Returns a receiver that always has the current live members.
     #[must_use]
     pub fn roster(&self) -> watch::Receiver<Arc<Roster>> {
         self.roster.clone()
     }
 
-    /// Since when this node is alone, whom it asks and which sources of discovery give nobody; none while a member is known.
+    /// Returns how long this node has been alone, the addresses that it tries, and the discovery
+    /// sources that yield none. Returns `None` while a member is known.
     #[must_use]
     pub fn alone(&self) -> Option<Alone> {
         let since = *self.alone_since.borrow();
         since.map(|since| Alone::new(since, &self.seeds, self.roster.borrow().me.gossip))
     }
 
-    /// What happens from now on. A receiver that lags misses the oldest news and is told so.
+    /// Subscribes to future events. A lagging receiver misses the oldest events and gets an error.
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<MembershipEvent> {
         self.news.subscribe()
     }
 
-    /// Says something to every member, soon: a few times a second, later events replacing waiting ones on the same
-    /// subject. What waits too long is dropped and counted; nothing here is needed for a download to finish.
+    /// Queues an event for all members. A few events are sent per second, and a new one replaces a
+    /// queued one on the same subject. Events that wait too long are dropped and counted. No
+    /// download depends on them.
     pub fn publish(&self, body: EventBody) {
         if self.wishes.try_send(Wish::Publish(body)).is_err() {
             self.metrics.gossip_events_dropped.inc();
         }
     }
 
-    /// Tells the others in which zone this node stands, where that was not known at the start.
+    /// Announces this node's zone if it was unknown at startup.
     pub async fn set_zone(&self, zone: u16) {
-        // An error means that the task has ended, and nobody is told anything any more.
+        // An error means that the task has ended, so nothing can be announced.
         let _ = self.wishes.send(Wish::Zone(zone)).await;
     }
 
-    /// Which other live members have, or are getting, `task`, with how many quarters of it: 0 is a start, 4 is all.
+    /// Returns the other live members that hold or are pulling `task`, with their progress in
+    /// quarters: 0 is started, 4 is complete.
     #[must_use]
     pub fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
         let mut holders = self
@@ -229,7 +239,7 @@ impl Gossip {
         holders
     }
 
-    /// What other live members are known to have, or to be getting: quarters per task and address where they serve it.
+    /// Returns the known progress of other live members, in quarters, by task and peer address.
     #[must_use]
     pub fn known(&self) -> BTreeMap<TaskId, BTreeMap<SocketAddr, u8>> {
         let holdings = self.holdings.read().unwrap_or_else(PoisonError::into_inner);
@@ -243,7 +253,8 @@ impl Gossip {
             .collect()
     }
 
-    /// Where the home of `task` and its stand-bys answer, best first, going by nothing but who is alive.
+    /// Returns the peer addresses of the home of `task` and its standbys, best first. Only
+    /// membership is considered.
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<SocketAddr> {
         let roster = self.roster.borrow();
@@ -258,7 +269,7 @@ impl Gossip {
             .collect()
     }
 
-    /// How `task` is cut, if anybody said so.
+    /// Returns the piece layout of `task`, if a member has announced it.
     #[must_use]
     pub fn geometry(&self, task: &TaskId) -> Option<Geometry> {
         self.holdings
@@ -267,7 +278,8 @@ impl Gossip {
             .geometry(task)
     }
 
-    /// Tells the others that this node goes and closes the socket; takes at most a second. Once is enough.
+    /// Announces that this node is leaving and closes the socket. Takes at most a second. Later
+    /// calls do nothing.
     pub async fn leave(&self) {
         let Some(mut task) = self.task.lock().await.take() else {
             return;

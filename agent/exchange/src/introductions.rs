@@ -1,4 +1,5 @@
-//! What people call the members. Gossip has no room for names, so a member is asked for its own when somebody wants to see them.
+//! The human-readable names of members. Gossip has no space for names, so they are requested from
+//! each member on demand.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -14,32 +15,34 @@ use tokio::time::{Instant, timeout};
 
 use crate::gossip::{Member, Roster};
 
-/// Members that are asked at a time.
+/// Members that are queried at a time.
 const MEMBERS_AT_ONCE: usize = 32;
 
-/// How long whoever wants to see names waits for them.
+/// How long a caller waits for names.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// A member that has not said its name is asked again after this: it was busy, or is of a release that knows no names.
+/// The retry delay for a member that sent no name. It was busy, or its release does not support
+/// names.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// Longer names are no configuration's.
+/// No valid configuration has a longer name.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The names of the members, as far as they were asked for.
+/// A cache of the members' names.
 pub struct Introductions {
     name: String,
     zone: Arc<OnceLock<String>>,
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
-    /// Each with the time at which it was asked.
+    /// The time of each request, and the response.
     asked: Mutex<BTreeMap<NodeId, (Instant, Option<Introduction>)>>,
-    /// Held by the one who asks.
+    /// Held while requests are in progress.
     asking: tokio::sync::Mutex<()>,
 }
 
 impl Introductions {
-    /// Those of the members in `roster`. This node is called `name` itself, and stands in `zone` as soon as that is known.
+    /// Creates a cache for the members in `roster`. `name` and `zone` describe this node; the zone
+    /// may be set later.
     #[must_use]
     pub fn new(
         (transport, roster): (Transport, watch::Receiver<Arc<Roster>>),
@@ -56,7 +59,7 @@ impl Introductions {
         }
     }
 
-    /// This node's own.
+    /// Returns this node's introduction.
     #[must_use]
     pub fn own(&self) -> Introduction {
         Introduction {
@@ -65,7 +68,7 @@ impl Introductions {
         }
     }
 
-    /// What a member has said, or this node would say.
+    /// Returns the cached introduction of a member, or this node's own.
     #[must_use]
     pub fn of(&self, node: &NodeId) -> Option<Introduction> {
         if *node == self.roster.borrow().me.id {
@@ -74,7 +77,7 @@ impl Introductions {
         lock(&self.asked).get(node)?.1.clone()
     }
 
-    /// Asks the members that have not said their names. Those that take longer than a second are left out.
+    /// Requests the missing names. Members that take longer than a second are skipped.
     pub async fn ask(&self) {
         let _ = timeout(PATIENCE, self.ask_all()).await;
     }

@@ -1,11 +1,13 @@
-//! How pieces move: [`pull`] gets a blob or a file for this node's clients, [`upload`] gives pieces to other members, [`gossip`] knows who
-//! is there and owns this node's home.
+//! Moves pieces between nodes. [`pull`] downloads blobs and files for this node's clients,
+//! [`upload`] serves pieces to other members, and [`gossip`] tracks membership and owns this node's
+//! home.
 //!
-//! Read `pull` first. It asks the homes by [`gossip::tracker`], fetches from members by [`peer`] and from registries by the crate
-//! `upstream`, and keeps what came in the crate `store`. Beside that: [`command`] takes an operator's orders to other members, [`traces`]
-//! tells a collector what happened, [`tally`] counts who sent what, [`introductions`] has the members' names.
+//! Start with `pull`. It calls homes through [`gossip::tracker`], fetches from members through
+//! [`peer`] and from registries through the `upstream` crate, and stores the bytes with the `store`
+//! crate. [`command`] forwards operator commands to other members, [`traces`] exports spans to a
+//! collector, [`tally`] counts bytes per source, and [`introductions`] caches the members' names.
 //!
-//! Not here: what the members decide (crate `swarm`), and how they are reached (crate `transport`).
+//! The `swarm` crate makes the decisions, and the `transport` crate connects the members.
 
 pub mod command;
 pub mod gossip;

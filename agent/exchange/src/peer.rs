@@ -1,4 +1,4 @@
-//! Pieces and sessions from another member.
+//! The client side of piece requests and sessions with another member.
 
 use darter_store::Hashed;
 use darter_swarm::identity::{ClusterKeys, verify_piece};
@@ -7,31 +7,31 @@ use darter_tracker::{ErrorKind, Geometry, PieceIndex, PieceProof, TaskId};
 use darter_transport::{NetError, Peer, Receiver, Sender, Stream, Transport, Way};
 use futures_util::FutureExt as _;
 
-/// Why a peer gave no piece.
+/// The reason a peer did not deliver a piece.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    /// It serves too many others at present; it is not to blame.
+    /// The peer is serving too many other members. It is not blamed.
     #[error("the peer is busy")]
     Busy,
-    /// It wants no session: it has enough of them, or begins one itself.
+    /// The peer declined the session: it has enough sessions, or is opening one itself.
     #[error("the peer wants no session")]
     Declined,
-    /// It does not have the piece that it offered.
+    /// The peer does not have the piece that it offered.
     #[error("the peer does not have the piece")]
     NotHeld,
-    /// What it sent is not what was asked for, or nobody vouches for it. Nothing was stored.
+    /// The response does not match the request, or has no valid signature. Nothing was stored.
     #[error("the peer sent something wrong: {0}")]
     Wrong(&'static str),
-    /// It could not be reached or broke off.
+    /// The peer was unreachable, or the stream broke.
     #[error("the peer cannot be reached")]
     Unreachable(#[from] NetError),
 }
 
 impl PeerError {
-    /// How it is reported to the home; `None` if the peer is not to blame.
+    /// Returns the kind to report to the home, or `None` if the peer is not to blame.
     pub fn kind(&self) -> Option<ErrorKind> {
         match self {
-            // Where this node has no connection to spare, nobody else is to blame.
+            // The peer is not to blame if this node has run out of connections.
             Self::Busy | Self::Declined | Self::Unreachable(NetError::Full) => None,
             Self::NotHeld => Some(ErrorKind::NotFound),
             Self::Wrong(_) => Some(ErrorKind::Mismatch),
@@ -40,34 +40,35 @@ impl PeerError {
     }
 }
 
-/// A stream on which turns of one task are asked for at one peer. Dropping it leaves the turns to others.
+/// A stream for requesting turns for one task from one peer. Dropping it releases its turns.
 #[derive(Debug)]
 pub struct Line(Stream);
 
 impl Line {
-    /// Leaves the turn that was offered to others; gives the line back if that could be said at once.
+    /// Declines the offered turn. Returns the stream if the message could be sent without waiting.
     pub fn pass(mut self) -> Option<Self> {
         let said = self.0.send(&LineFrame::Pass).now_or_never();
         matches!(said, Some(Ok(()))).then_some(self)
     }
 }
 
-/// A turn that a peer has offered. It is given up with its line, which is kept until the piece that is taken on it was asked for.
+/// A turn that a peer has offered. Dropping its stream releases it, so the stream is kept until the
+/// piece has been requested.
 #[derive(Debug)]
 pub struct Turn {
-    /// Names it when the piece is asked for.
+    /// Identifies the turn in the piece request.
     pub ticket: u64,
-    /// What the peer would rather give.
+    /// The piece that the peer prefers to send.
     pub rather: Option<PieceIndex>,
-    /// Where the next one can be asked for.
+    /// The stream on which to request the next turn.
     pub line: Line,
 }
 
-/// Waits for a turn at `peer`, which serves members that hold few pieces of `task` first; on the `line` of an earlier one where
-/// that is still good.
+/// Waits for a turn at `peer`, which serves members with few pieces of `task` first. Reuses the
+/// stream `line` from an earlier turn if it still works.
 ///
 /// # Errors
-/// See [`PeerError`]; [`PeerError::NotHeld`] if it has nothing of the task.
+/// See [`PeerError`]. Returns [`PeerError::NotHeld`] if the peer has no part of the task.
 pub async fn turn(
     transport: &Transport,
     peer: Peer,
@@ -79,7 +80,8 @@ pub async fn turn(
         && stream.send(&LineFrame::Again { holds }).await.is_ok()
     {
         match answer(stream).await {
-            // The peer has ended it, or its connection is gone: nothing is wrong with the peer yet.
+            // The peer closed the stream or the connection is gone. That is not yet a failure of
+            // the peer.
             Err(PeerError::Unreachable(_) | PeerError::Wrong(_)) => {}
             outcome => return outcome,
         }
@@ -102,17 +104,18 @@ async fn answer(mut stream: Stream) -> Result<Turn, PeerError> {
             }
             Some(TurnReply::Busy) => return Err(PeerError::Busy),
             Some(TurnReply::NotHeld) => return Err(PeerError::NotHeld),
-            // However often: the core judges silence, and nothing is lost by waiting.
+            // This may repeat without limit: the core detects silence, and waiting costs nothing.
             Some(TurnReply::Queued) => {}
             None => return Err(PeerError::Wrong("no answer")),
         }
     }
 }
 
-/// Takes one piece from `peer` on the turn that `ticket` names and checks it: length, BLAKE3, and a member's signature under that.
+/// Fetches one piece from `peer` on the turn `ticket`. Verifies its length, its BLAKE3 digest, and
+/// a member's signature of that digest.
 ///
 /// # Errors
-/// See [`PeerError`]; bytes that failed a check are dropped here.
+/// See [`PeerError`]. Bytes that fail a check are dropped here.
 pub async fn piece(
     transport: &Transport,
     keys: &ClusterKeys,
@@ -130,7 +133,7 @@ pub async fn piece(
         ticket,
     };
     match way {
-        // The end of this direction, said when the piece is here, takes the acknowledgement of it along.
+        // The stream is finished after the piece arrives, so that the same packet acknowledges it.
         Way::Quic => stream.send(&open).await?,
         Way::Tcp => stream.send_last(&open).await?,
     }
@@ -141,7 +144,7 @@ pub async fn piece(
             Some(PieceReply::Piece { .. }) => return Err(PeerError::Wrong("another length")),
             Some(PieceReply::Busy) => return Err(PeerError::Busy),
             Some(PieceReply::NotHeld) => return Err(PeerError::NotHeld),
-            // However often: the core's deadline for the piece ends it.
+            // This may repeat until the core's deadline for the piece.
             Some(PieceReply::Queued) => {}
             None => return Err(PeerError::Wrong("no answer")),
         }
@@ -149,9 +152,9 @@ pub async fn piece(
     verify_piece(keys, &task, &geometry, piece, &proof)
         .map_err(|_| PeerError::Wrong("nobody vouches for it"))?;
     let bytes = stream.receive_bytes(expected as usize).await?;
-    // Lets the other side know at once that all of it has come.
+    // Signals to the peer at once that the whole piece has arrived.
     drop(stream);
-    // The store compares the digests again, in the one place that may let bytes in; here it tells who is to blame.
+    // The store, which alone admits bytes, compares the digests again. This check assigns blame.
     let bytes = Hashed::of(bytes).await.map_err(|_| NetError::Closed)?;
     if bytes.digest() != proof.digest {
         return Err(PeerError::Wrong("the bytes do not match their digest"));
@@ -159,10 +162,11 @@ pub async fn piece(
     Ok((proof, bytes, way))
 }
 
-/// Begins a session about a task: tells what is held here and learns what is held there.
+/// Opens a session for a task and exchanges offers with the peer.
 ///
 /// # Errors
-/// [`PeerError::Declined`], [`PeerError::Unreachable`], or [`PeerError::Wrong`] if the peer talks about something else.
+/// [`PeerError::Declined`], [`PeerError::Unreachable`], or [`PeerError::Wrong`] if the reply is not
+/// an offer for this task.
 pub async fn session(
     transport: &Transport,
     peer: Peer,

@@ -1,20 +1,25 @@
-//! The way from "a client wants this blob" to verified bytes: one pull per digest per node, however many clients ask.
+//! Turns a client's request for a blob into verified bytes. A node runs one pull per digest,
+//! however many clients request it.
 //!
-//! - [`flight`] finds or begins the pull and lets clients read from it;
-//! - [`task`] is its loop: the one owner of a [`darter_swarm::pull::Pull`], which decides;
-//! - `execute` carries out what the core asks for, one future per action;
-//! - `arriving` lets clients have the registry's bytes as they come;
-//! - `origins` is whom a pull asks, `admitted` with which headers if its client's are refused by now;
-//! - `account` is the line that is said of a pull at its end;
-//! - `live` is a pull as people watch it, `past` what is kept of those that have ended, `names` which image a blob is of;
-//! - `place` bounds what may be on its way from peers, over all pulls;
-//! - `prefetch` starts layers before a client asks for them, as [`darter_swarm::ahead`] decides;
-//! - `repair` gets from peers what the disk has changed;
-//! - `parts` are large files, `segments` those whose sources do not say how long they are;
-//! - `keep` has what clients were given past the swarm;
-//! - `known` tells homes what is here where no pull does.
+//! - [`flight`] finds or starts the pull and lets clients read from it.
+//! - [`task`] is the pull's loop, the sole owner of the [`darter_swarm::pull::Pull`] that makes the
+//!   decisions.
+//! - `execute` runs the core's actions, one future per action.
+//! - `arriving` streams the registry's bytes to clients as they arrive.
+//! - `origins` chooses the URL and headers to fetch with. `admitted` supplies newer headers when
+//!   the client's are rejected.
+//! - `account` produces the log line at the end of a pull.
+//! - `live` is the view of a pull for the status pages, `past` is the history of finished pulls,
+//!   and `names` maps blobs to images.
+//! - `place` limits the pieces in transit from peers, across all pulls.
+//! - `prefetch` starts layers before a client requests them, as [`darter_swarm::ahead`] decides.
+//! - `repair` replaces corrupted pieces from peers.
+//! - `parts` handles large files, and `segments` files of unknown length.
+//! - `keep` caches blobs whose download bypassed the swarm.
+//! - `known` registers stored blobs with their homes outside a pull.
 //!
-//! Not here: HTTP (see `proxy`), bytes on disk (see `store`), what a peer or the registry says (see `source`).
+//! HTTP is in `proxy`, disk storage in `store`, and the requests to peers and registries in `peer`
+//! and `upstream`.
 
 pub mod flight;
 pub mod task;
@@ -53,28 +58,28 @@ pub use self::parts::tasks_of;
 use darter_store::StoreError;
 use darter_upstream::{BlobOrigin, Credential, OriginError, Redacted};
 
-/// What a client wants, after it was found to be allowed to have it.
+/// An authorized client request.
 #[derive(Clone, Debug)]
 pub struct BlobRequest {
     /// The blob.
     pub task: TaskId,
-    /// Its length in bytes, as the registry or a manifest says.
+    /// The length in bytes, according to the registry or a manifest.
     pub length: u64,
-    /// Where the client asked, with its own headers: the registry is only ever asked there and with those.
+    /// The client's URL and headers. The registry is only ever contacted with these.
     pub origin: BlobOrigin,
-    /// The bytes that the client wants, within `0..length`.
+    /// The requested bytes, within `0..length`.
     pub range: Range<u64>,
-    /// Who asks, where that can be told: what it was given the manifest of may be started before it is asked for.
+    /// The client, if it can be identified. Layers of manifests that it received may be prefetched.
     pub client: Option<Client>,
 }
 
-/// A client as far as it can be told from others: what it was given in one repository under one credential.
+/// The identity of a client, as far as it can be determined: a repository and a credential.
 #[derive(Clone)]
 pub struct Client {
     registry: String,
     repository: String,
     credential: Credential,
-    /// What it sent. They hold credentials.
+    /// The request headers, which contain credentials.
     headers: HeaderMap,
 }
 
@@ -99,7 +104,7 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Whoever sends these headers to that repository of that registry.
+    /// Identifies the client that sends `headers` to `repository` at `registry`.
     #[must_use]
     pub fn new(registry: &str, repository: &str, headers: &HeaderMap) -> Self {
         let (registry, repository) = (registry.to_owned(), repository.to_owned());
@@ -112,43 +117,47 @@ impl Client {
     }
 }
 
-/// Why a pull failed. What is stored and verified stays, so asking again goes on from there, except for `Poisoned`.
+/// The reason a pull failed. Verified pieces stay in the cache and a retry resumes from them,
+/// except after `Poisoned`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PullError {
-    /// The blob is not for the swarm: empty, or of more pieces than a task may have. Pass the request on.
+    /// The swarm cannot handle the blob: it is empty or has too many pieces. Pass the request
+    /// through.
     #[error("the blob is not for the swarm: {reason}")]
     Unsuited {
-        /// What is the matter with it.
+        /// The reason it is unsuitable.
         reason: String,
     },
-    /// The registry refuses every client of this node, and no peer delivers. The next client may fare better.
+    /// The registry rejects every client of this node, and no peer delivers. The next client may
+    /// succeed.
     #[error("the registry refuses the blob and no peer has it")]
     Refused,
-    /// The registry cannot serve parts of a blob. Pass the request on.
+    /// The registry does not support range requests. Pass the request through.
     #[error("the registry does not serve ranges")]
     NoRange,
-    /// Neither the registry nor a peer has delivered for a long time. Later may work.
+    /// Neither the registry nor a peer has delivered for a long time. A later retry may succeed.
     #[error("nobody delivers: {reason}")]
     Unavailable {
-        /// The last thing that went wrong.
+        /// The most recent failure.
         reason: String,
     },
-    /// The bytes do not match the digest. All of them were thrown away; asking again fetches them from the registry.
+    /// The bytes do not match the digest and were all discarded. A retry fetches them from the
+    /// registry.
     #[error("the bytes do not match the digest")]
     Poisoned,
-    /// The cache has no room at the moment. Pass the request on, or wait until other clients have what they read.
+    /// The cache is full. Pass the request through, or wait for other clients to finish reading.
     #[error("{reason}")]
     Full {
-        /// What is full, and what helps.
+        /// The limit that was reached, and the remedy.
         reason: String,
     },
-    /// The cache cannot be read or written. Pass the request on.
+    /// The cache cannot be read or written. Pass the request through.
     #[error("the cache failed: {reason}")]
     Store {
-        /// What the disk said.
+        /// The disk error.
         reason: String,
     },
-    /// No client was left, and the pull ended as this one came. Begin it again.
+    /// The pull ended for lack of clients just as this one arrived. Start it again.
     #[error("the pull had just come to rest")]
     Resting,
     /// The agent is stopping.

@@ -1,4 +1,4 @@
-//! What came from where, for the status pages: bytes per source since the agent started.
+//! Bytes received per source since the agent started, for the status pages.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,26 +7,27 @@ use std::sync::Mutex;
 use darter_common::lock::lock;
 use serde::Serialize;
 
-/// Peers that are told apart; what further ones sent is counted under no name. A cluster is smaller.
+/// Peers that are counted separately. Bytes from further peers are not attributed. Clusters are
+/// smaller than this.
 const PEERS_MAX: usize = 16_384;
 
 /// Bytes per source.
 #[derive(Debug, Default)]
 pub struct Tally(Mutex<BTreeMap<SocketAddr, u64>>);
 
-/// A reading of the tally.
+/// A snapshot of the tally.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Sources {
-    /// Blob bytes that came from registries.
+    /// Blob bytes from registries.
     pub registry_bytes: u64,
-    /// Bytes that clients got from elsewhere, past the swarm.
+    /// Bytes to clients that bypassed the swarm.
     pub passed_bytes: u64,
-    /// Piece bytes per peer, by the address where it serves pieces.
+    /// Piece bytes per peer, keyed by its peer address.
     pub peers: BTreeMap<SocketAddr, u64>,
 }
 
 impl Tally {
-    /// Counts a piece that came from `peer`.
+    /// Counts a piece from `peer`.
     pub fn peer(&self, peer: SocketAddr, bytes: u64) {
         let mut peers = lock(&self.0);
         if peers.len() < PEERS_MAX || peers.contains_key(&peer) {
@@ -34,7 +35,8 @@ impl Tally {
         }
     }
 
-    /// What came from whom so far; all but peers are counted by the metrics.
+    /// Returns the totals so far. The arguments come from the metrics, which count all other
+    /// sources.
     pub fn read(&self, registry_bytes: u64, passed_bytes: u64) -> Sources {
         let peers = lock(&self.0).clone();
         Sources {

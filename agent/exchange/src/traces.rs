@@ -1,8 +1,9 @@
-//! Traces for OpenTelemetry, where `traces` names a collector: one for each blob or file that a node gets.
+//! OpenTelemetry traces, enabled when `traces` names a collector. Each blob or file that a node
+//! pulls gets one trace.
 //!
-//! The ids of a trace and of its first span follow from the task and from who gets it. So a member that gives a piece knows them
-//! without being told, and its span stands below that of the pull. A node that gets a task twice before it is restarted has both in
-//! one trace.
+//! The ids of the trace and its root span are derived from the task and the pulling node. An
+//! uploading member can therefore compute them and attach its span to the pull. If a node pulls a
+//! task twice without a restart, both pulls share one trace.
 
 mod otlp;
 #[cfg(test)]
@@ -20,18 +21,18 @@ pub use otlp::{Collector, Origin};
 /// Separates these ids from every other use of the hash.
 const CONTEXT: &str = "darter: a trace";
 
-/// Spans that wait for the collector. Further ones are dropped.
+/// Spans queued for the collector. Further spans are dropped.
 const WAITING_MAX: usize = 8192;
 
-/// Where spans are written to; nowhere, unless there is a collector.
+/// The sink for spans. It discards them if there is no collector.
 #[derive(Clone, Debug, Default)]
 pub struct Traces(Option<mpsc::Sender<Span>>);
 
-/// One step, as the collector gets it.
+/// One step, as it is sent to the collector.
 #[derive(Debug)]
 struct Span {
     ids: Ids,
-    /// None is the pull itself.
+    /// The span id, or `None` for the root span of the pull.
     step: Option<[u8; 8]>,
     name: &'static str,
     side: Side,
@@ -41,7 +42,7 @@ struct Span {
     error: Option<String>,
 }
 
-/// The names of a trace and of its first span.
+/// The ids of a trace and its root span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Ids {
     trace: [u8; 16],
@@ -64,38 +65,39 @@ impl Ids {
     }
 }
 
-/// Whose work a step is.
+/// The kind of a span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// The node's that gets the task.
+    /// Internal work of the pulling node.
     Own,
-    /// It asks another.
+    /// A request to a peer or registry.
     Asks,
-    /// It answers another.
+    /// A response to a peer.
     Gives,
 }
 
-/// Work that has ended just now.
+/// An operation that has just finished.
 pub struct Work {
-    /// What it was.
+    /// The span name.
     pub name: &'static str,
-    /// Whose it was.
+    /// The span kind.
     pub side: Side,
-    /// How long it took.
+    /// The duration.
     pub took: Duration,
-    /// What is said of it: texts and whole numbers.
+    /// The attributes: strings and integers.
     pub facts: Vec<(&'static str, Value)>,
-    /// Why it failed.
+    /// The error, if it failed.
     pub error: Option<String>,
 }
 
 impl Traces {
-    /// Adds a step to the trace of a task that `getter` gets. `work` is not called where nobody wants to know.
+    /// Adds a span to the trace of a task that `getter` pulls. `work` is not called if the span
+    /// would be dropped.
     pub fn step(&self, task: &TaskId, getter: NodeId, work: impl FnOnce() -> Work) {
         self.add(task, getter, || Some(rand::rng().random()), work);
     }
 
-    /// Ends the trace with the pull itself.
+    /// Ends the trace with the root span of the pull.
     pub fn pull(&self, task: &TaskId, getter: NodeId, work: impl FnOnce() -> Work) {
         self.add(task, getter, || None, work);
     }

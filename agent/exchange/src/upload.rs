@@ -1,4 +1,4 @@
-//! What other members ask of this node: pieces, sessions about a task, and tracker calls to its home.
+//! Serves other members: pieces, sessions for a task, and tracker calls to this node's home.
 
 pub mod serve;
 

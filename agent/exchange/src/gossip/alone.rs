@@ -1,4 +1,4 @@
-//! A node that hears from nobody: what it has tried, and how often its log says so.
+//! Diagnostics for a node that no member responds to, and how often they are logged.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,23 +9,24 @@ use darter_discovery::Seeds;
 
 use darter_common::readable::named;
 
-/// How long a node may be alone before that is worth a line: joining takes a second, a slow source of discovery a few more.
+/// How long a node may be alone before it logs a warning. Joining takes a second, or a few more
+/// with a slow discovery source.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The shortest time between two such lines; each further one takes twice as long, up to [`QUIET_MAX`].
+/// The shortest interval between two warnings. It doubles each time, up to [`QUIET_MAX`].
 const QUIET: Duration = Duration::from_secs(30 * 60);
 const QUIET_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What a node without any other member knows about it. As text it is a sentence for the operator.
+/// The state of a node that knows no other member. It displays as a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alone {
-    /// Since when no other member is known to be alive.
+    /// The time since which no other member is known to be alive.
     pub since: Instant,
-    /// The addresses that are asked over UDP, a few at a time.
+    /// The addresses that are probed over UDP, a few at a time.
     pub asked: BTreeSet<SocketAddr>,
-    /// The configured sources of discovery that give no address.
+    /// The configured discovery sources that yield no address.
     pub silent: Vec<String>,
-    /// Where others are told that this node gossips.
+    /// The gossip address that this node advertises.
     pub own: SocketAddr,
 }
 
@@ -39,7 +40,8 @@ impl Alone {
         }
     }
 
-    /// Whether others were looked for. The first node of a cluster may be told of nobody, and rightly waits for them.
+    /// Returns whether this node expected to find members. The first node of a cluster may have no
+    /// seeds and simply waits.
     #[must_use]
     pub fn is_amiss(&self) -> bool {
         !self.asked.is_empty() || !self.silent.is_empty()
@@ -80,8 +82,8 @@ impl fmt::Display for Alone {
     }
 }
 
-/// The address that a node takes instead of its `present` one: the first of those by which its seeds' networks know it, unless it
-/// is known by the present one as well.
+/// Returns the address to advertise instead of `present`: the first of this node's addresses on its
+/// seeds' networks. Returns `None` if `present` is among them.
 pub(super) fn address(
     present: IpAddr,
     known_by: impl IntoIterator<Item = IpAddr>,
@@ -96,18 +98,18 @@ pub(super) fn address(
     first
 }
 
-/// When the log says that this node is alone.
+/// Schedules the warning that this node is alone.
 #[derive(Debug)]
 pub(super) struct Solitude {
     since: Option<Instant>,
     say_at: Instant,
     quiet: Duration,
-    /// Whether it was said of this time.
+    /// Whether the warning was logged for the current period.
     said: bool,
 }
 
 impl Solitude {
-    /// Every node begins alone.
+    /// Every node starts alone.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             since: Some(now),
@@ -121,23 +123,23 @@ impl Solitude {
         self.since
     }
 
-    /// Somebody answers. Gives how long nobody did, if that was said.
+    /// Records that a member responded. Returns how long this node was alone, if that was logged.
     pub(super) fn met(&mut self, now: Instant) -> Option<Duration> {
         let since = self.since.take()?;
         std::mem::take(&mut self.said).then(|| now.saturating_duration_since(since))
     }
 
-    /// Nobody is there any more.
+    /// Records that the last member is gone.
     pub(super) fn lost(&mut self, now: Instant) {
         if self.since.is_none() {
             self.since = Some(now);
-            // Also when it was said of an earlier time not long ago.
+            // A recent warning about an earlier period still delays the next one.
             self.say_at = self.say_at.max(now + PATIENCE);
             self.quiet = QUIET;
         }
     }
 
-    /// When [`Self::is_due`] is true next.
+    /// Returns the next time at which [`Self::is_due`] is true.
     pub(super) fn due(&self) -> Option<Instant> {
         self.since.map(|_| self.say_at)
     }
@@ -146,7 +148,7 @@ impl Solitude {
         self.due().is_some_and(|due| due <= now)
     }
 
-    /// It was said, or there was nothing to say yet.
+    /// Schedules the next check. `said` is whether this one logged a warning.
     pub(super) fn tried(&mut self, now: Instant, said: bool) {
         if said {
             self.said = true;

@@ -1,4 +1,5 @@
-//! The task that owns the socket and the core: wait for one thing, apply it, then carry out what the core decided.
+//! The task that owns the socket and the core. It waits for one input, applies it, and executes the
+//! core's decisions.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -17,40 +18,42 @@ use super::alone::{self, Alone, Solitude};
 use super::outbox::Outbox;
 use super::socket::Socket;
 
-/// Datagrams taken per turn before anything else gets one.
+/// Datagrams read per iteration before other inputs are handled.
 const BATCH: usize = 64;
-/// How long a leaving node stays to repeat its farewell and to prove to strangers that it lives.
+/// How long a leaving node stays to repeat its announcement and to prove to unknown members that it
+/// is alive.
 const FAREWELL: Duration = Duration::from_millis(400);
-/// Between two lines in the log about datagrams of another cluster.
+/// The interval between log lines about datagrams from another cluster.
 const FOREIGN_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Pause after the socket failed, so that a lasting failure does not use a core.
+/// The delay after a socket error, so that a persistent error does not spin a CPU core.
 const SOCKET_PAUSE: Duration = Duration::from_millis(50);
-/// Seeds that the kernel is asked for a route to; the rest of a long list lies where these do.
+/// Seeds whose route is looked up in the kernel. The rest of a long list is assumed to be on the
+/// same networks.
 const NAMED_MAX: usize = 64;
-/// How often it is looked in which address families others can be reached. Asking the kernel takes microseconds.
+/// How often the reachable address families are checked. The kernel lookup takes microseconds.
 const FAMILIES_INTERVAL: Duration = Duration::from_secs(10);
-/// When nothing is due at all, which a node without seeds may see: any time will do.
+/// The sleep time when nothing is due, as on a node without seeds. The value is arbitrary.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// What the handle asks of the task.
+/// A request from the handle to the task.
 pub(super) enum Wish {
     Publish(EventBody),
     Zone(u16),
     Leave,
 }
 
-/// What the task is made of.
+/// The resources that the task owns.
 pub(super) struct Parts {
     pub(super) socket: Socket,
     pub(super) membership: Membership,
     pub(super) wishes: mpsc::Receiver<Wish>,
     pub(super) seeds: Seeds,
     pub(super) alone_since: watch::Sender<Option<Instant>>,
-    /// Where the socket listens.
+    /// The address that the socket is bound to.
     pub(super) listen: SocketAddr,
-    /// Whether this node may take another address than it began with.
+    /// Whether this node may change its advertised address.
     pub(super) may_move: bool,
-    /// What names the key that this node seals with, as in the reasons for dropping a datagram.
+    /// The id of this node's sealing key, formatted as in the reasons for dropping a datagram.
     pub(super) key: String,
     pub(super) roster: watch::Sender<Arc<Roster>>,
     pub(super) holdings: Arc<RwLock<Holdings>>,
@@ -62,9 +65,9 @@ pub(super) struct Driver {
     parts: Parts,
     outbox: Outbox,
     solitude: Solitude,
-    /// Bytes of a datagram and one, so that a longer one is seen to be too long.
+    /// One byte longer than the largest datagram, to detect oversized ones.
     buffer: Box<[u8; DATAGRAM_BYTES_MAX + 1]>,
-    /// False once nobody will change the seeds any more.
+    /// False once the seeds can no longer change.
     follows_seeds: bool,
     leaves_at: Option<Instant>,
     families_at: Option<Instant>,
@@ -72,12 +75,13 @@ pub(super) struct Driver {
     foreign_count: u64,
 }
 
-/// The runtime's clock, which a test may move.
+/// Reads the runtime's clock, which tests can advance.
 fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-/// How far an epoch, which is the time of a start, is ahead of this host's clock; none if that is no more than its grain.
+/// Returns how far an epoch, which is a start time, is ahead of this host's clock. Returns `None`
+/// for less than a second.
 fn ahead_of_clock(epoch: u64) -> Option<Duration> {
     let start = UNIX_EPOCH.checked_add(Duration::from_millis(epoch))?;
     start
@@ -111,7 +115,7 @@ impl Driver {
         }
     }
 
-    /// Runs until told to leave, or until the handle is gone.
+    /// Runs until the node leaves or the handle is dropped.
     pub(super) async fn run(mut self) {
         self.take_seeds();
         loop {
@@ -152,7 +156,7 @@ impl Driver {
         }
     }
 
-    /// False if there is nothing left to do.
+    /// Returns `false` if the task should end.
     async fn apply(&mut self, input: Input) -> bool {
         let now = now();
         match input {
@@ -176,7 +180,7 @@ impl Driver {
             Input::Seeds(false) => self.follows_seeds = false,
             Input::Timer => {}
         }
-        // Also when datagrams keep coming, or a busy node would never probe anybody.
+        // Timers also run while datagrams keep arriving, or a busy node would never send probes.
         self.parts.membership.handle_timer(now);
         true
     }
@@ -191,7 +195,7 @@ impl Driver {
         self.parts.membership.set_seeds(seeds, now());
     }
 
-    /// Looks in which address families this host reaches others: networks come up late, and go.
+    /// Checks which address families can reach other hosts. Networks may come up late or go down.
     fn look_at_families(&mut self) {
         let now = now();
         if self
@@ -210,7 +214,8 @@ impl Driver {
         self.parts.membership.set_families(Families { v4, v6 });
     }
 
-    /// Takes the address by which the network of the seeds knows this node. Only alone: members keep the address that they know.
+    /// Advertises this node's address on the seeds' network. This only happens while it is alone,
+    /// because members keep the address that they know.
     fn choose_address(&mut self) {
         if !self.parts.may_move || self.solitude.since().is_none() {
             return;
@@ -290,12 +295,12 @@ impl Driver {
         }
     }
 
-    /// Sends what is to be sent and makes the news known.
+    /// Publishes pending events and sends pending datagrams.
     async fn carry_out(&mut self) {
         let mut roster_changed = false;
         while let Some(news) = self.parts.membership.poll_event() {
             roster_changed |= self.learn(&news);
-            // Without a receiver nobody wants to know.
+            // Having no receiver is not an error.
             let _ = self.parts.news.send(news);
         }
         if roster_changed {
@@ -312,7 +317,7 @@ impl Driver {
         }
     }
 
-    /// Tells whether the roster has changed.
+    /// Applies an event and returns whether the roster changed.
     fn learn(&mut self, news: &MembershipEvent) -> bool {
         let mut holdings = self
             .parts
@@ -377,7 +382,7 @@ impl Driver {
         self.parts.seeds.set_joined(since.is_none());
     }
 
-    /// Says that nobody answers, where others were looked for and it is time.
+    /// Warns that no member responds, if members were expected and the warning is due.
     fn complain(&mut self) {
         let now = now();
         let Some(since) = self.solitude.since().filter(|_| self.solitude.is_due(now)) else {

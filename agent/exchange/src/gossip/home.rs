@@ -1,7 +1,7 @@
-//! This node's own home: one task owns it, answers its calls, and teaches it what this node and gossip know. `bridge` is what it and
-//! other homes tell each other.
+//! This node's own home. One tokio task owns it, answers its calls, and feeds it with data from the
+//! store and from gossip. `bridge` exchanges state with other homes.
 //!
-//! Not here: what a home decides ([`darter_swarm::home`]), and calls to the homes of others (`tracker`).
+//! [`darter_swarm::home`] makes the decisions, and `tracker` calls the homes of other nodes.
 
 mod bridge;
 
@@ -28,14 +28,15 @@ use tokio::task::JoinHandle;
 use self::bridge::Bridge;
 use super::{Gossip, Roster};
 
-/// Calls that wait for this node's home. It answers in microseconds; callers beyond the bound wait.
+/// Calls queued for this node's home, which answers in microseconds. Further callers wait.
 const CALLS_MAX: usize = 1024;
 
-/// Tasks of which is remembered that everybody was asked about them a moment ago.
+/// Tasks for which a recent cluster-wide query is remembered.
 const ASKED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// After a member was lost, a home that is asked for a task that nobody is known to hold asks everybody for this long: as long
-/// as gossip remembers the dead. In a cluster that loses nobody, a new image costs no such question.
+/// For this long after a member is lost, a home queries the cluster about tasks that have no known
+/// holder. It is as long as gossip remembers dead members. In a stable cluster, a new image causes
+/// no such query.
 const RECOVERING: Duration = Duration::from_secs(15 * 60);
 
 struct HomeCall {
@@ -44,16 +45,17 @@ struct HomeCall {
     reply: oneshot::Sender<Reply>,
 }
 
-/// This node's own home: one task owns it, everybody else sends calls.
+/// A handle to this node's own home. One task owns the home, and all others send it calls.
 #[derive(Clone, Debug)]
 pub struct HomeHandle {
     calls: mpsc::Sender<HomeCall>,
-    /// Its loop is this node's pulse.
+    /// The home's loop also detects stalls of this node.
     pulse: Arc<Mutex<Pulse>>,
 }
 
 impl HomeHandle {
-    /// Starts the loop that owns `home`, which knows what is in `store`. It ends when every handle is gone or it is aborted.
+    /// Starts the loop that owns `home` and keeps it informed about `store`. The loop ends when all
+    /// handles are dropped or it is aborted.
     #[must_use]
     pub fn start(
         home: Home,
@@ -71,17 +73,17 @@ impl HomeHandle {
         )
     }
 
-    /// Whether this node stood still a moment ago.
+    /// Returns whether this node stalled recently.
     pub(super) fn stood_still(&self) -> bool {
         lock(&self.pulse).stood_still(Instant::now())
     }
 
-    /// This node calls other homes: whether it stands still matters again.
+    /// Records a call to another home, which makes stall detection necessary again.
     pub(super) fn stir(&self) {
         lock(&self.pulse).calls = true;
     }
 
-    /// Answers a call of `from`.
+    /// Answers a call from the member `from`.
     pub async fn call(&self, from: NodeId, call: Call) -> Reply {
         let stopping = || {
             Reply::Failed(TrackerError::Unreachable {
@@ -113,7 +115,7 @@ async fn run_home(
         .as_ref()
         .zip(transport.clone())
         .map(|(gossip, transport)| Bridge::new(transport, gossip.roster()));
-    // When to look around next, and whether anybody has called since the last time.
+    // The time of the next pulse, and whether a call has arrived since the last one.
     let (mut next, mut called) = (Instant::now(), false);
     let mut packets = Packets::default();
     let mut lost = None;
@@ -130,7 +132,7 @@ async fn run_home(
                         let mut knowledge = Knowledge { store: &store, gossip: gossip.as_deref(), lost, asked: &mut asked };
                         knowledge.teach(&mut home, request, now);
                     }
-                    // A caller that has given up is no error.
+                    // The caller may have given up.
                     let _ = reply.send(home.answer(from, call, now));
                     bridge.iter_mut().for_each(|bridge| bridge.tell(&mut home));
                 }
@@ -143,7 +145,7 @@ async fn run_home(
                         lost = Some(Instant::now());
                         home.member_down(node);
                     }
-                    // Whoever has thrown a blob out is nobody's source any more.
+                    // A member that has removed a blob is no longer a source for it.
                     MembershipEvent::Event(signed) => {
                         if let EventBody::Remove { task } = signed.event.body {
                             home.service_down(signed.event.author, ServiceDownRequest { task });
@@ -160,7 +162,7 @@ async fn run_home(
                 let rests = watched.is_empty() && !calls;
                 home.handle_pulse(packets.since(watched, received), now);
                 bridge.iter_mut().for_each(|bridge| bridge.tell(&mut home));
-                // A timer costs two wake-ups, and most agents rest most of the time.
+                // A timer costs two wake-ups, and most agents are idle most of the time.
                 next = now + if rests { times::PAUSE } else { times::PULSE };
                 home.rest_until(next);
                 lock(&pulse).beat(now, next);
@@ -174,13 +176,13 @@ async fn run_home(
     }
 }
 
-/// Tells whether this node stood still: the loop of its home wakes up again and again.
+/// Detects stalls of this node from the periodic wake-ups of the home's loop.
 #[derive(Debug, Default)]
 struct Pulse {
     awake: Awake,
-    /// When the loop will wake up next.
+    /// The loop's next wake-up.
     next: Option<Instant>,
-    /// This node has called other homes since the loop woke up.
+    /// Whether this node has called another home since the last wake-up.
     calls: bool,
 }
 
@@ -191,15 +193,15 @@ impl Pulse {
         self.next = Some(next);
     }
 
-    /// What notices first that this node stood still may be any task, so this counts as a beat.
+    /// Any task may be the first to run after a stall, so this check counts as a beat.
     fn stood_still(&mut self, now: Instant) -> bool {
         self.beat(now, self.next.unwrap_or(now).max(now + times::PULSE));
         self.awake.stood_still(now)
     }
 }
 
-/// The next membership event; never, without gossip. A burst that overran the queue is survivable: leases lapse and
-/// callers complain about the dead.
+/// Returns the next membership event. Never resolves without gossip. Events lost to a queue
+/// overflow are harmless: leases expire, and callers report dead members.
 async fn next_event(
     events: &mut Option<tokio::sync::broadcast::Receiver<MembershipEvent>>,
 ) -> Option<MembershipEvent> {
@@ -231,19 +233,20 @@ async fn roster_change(roster: &mut Option<watch::Receiver<Arc<Roster>>>) -> Opt
     Some(receiver.borrow_and_update().clone())
 }
 
-/// What a home may learn from when it is asked for a task that it does not know.
+/// The information that a home can draw on for a task that it does not know.
 struct Knowledge<'a> {
     store: &'a Store,
     gossip: Option<&'a Gossip>,
-    /// When the last member died or left.
+    /// The time at which a member last died or left.
     lost: Option<Instant>,
-    /// When everybody was asked about a task.
+    /// The time of the last cluster-wide query for each task.
     asked: &'a mut LruCache<TaskId, Instant>,
 }
 
 impl Knowledge<'_> {
-    /// Tells a home that knows no holder of a task who holds it: this node itself, or whom gossip knows. If that is nobody, and
-    /// the home that knew may be one of those who died lately, everybody is asked.
+    /// Supplies the holders of a task to a home that knows none: this node, and those known from
+    /// gossip. Queries the cluster if none has the whole task and the previous home may have died
+    /// recently.
     fn teach(&mut self, home: &mut Home, request: &RegisterRequest, now: Instant) {
         let task = request.task;
         if home.knows_holders(&task) {
@@ -258,7 +261,7 @@ impl Knowledge<'_> {
             return home.teach(task, own, now);
         };
         let holders = gossip.holders(&task);
-        // Who asks has the length from the registry, which a member's word does not outweigh.
+        // The caller has the length from the registry, which outweighs a member's announcement.
         let announced = gossip.geometry(&task);
         let cut = request
             .geometry
@@ -278,7 +281,7 @@ impl Knowledge<'_> {
             .asked
             .get(&task)
             .is_some_and(|asked| now.saturating_duration_since(*asked) < times::GONE);
-        // Who reads a blob as a whole, or asks for nothing but a length, looks for no holders.
+        // A caller that reads the whole blob itself, or only wants the length, needs no holders.
         let seeks = request.geometry.is_some() && !Mark::Whole.is_on(&request.runs);
         if seeks && own.is_none() && !whole && recovering && !asked {
             self.asked.put(task, now);

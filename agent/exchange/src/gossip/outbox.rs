@@ -1,16 +1,17 @@
-//! What this node wants to say, held back to the rate that gossip carries: foca brings 20 events a second to a
-//! thousand members and chokes at 50, so no single node may use all of that for long.
+//! This node's outgoing events, limited to a rate that gossip can carry. foca delivers 20 events a
+//! second to a thousand members and is overloaded at 50, so one node must not use all of that for
+//! long.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use darter_tracker::{EventBody, TaskId};
 
-/// Events a second that one node may say for long.
+/// The sustained rate of one node, in events per second.
 const RATE: f64 = 5.0;
-/// Events that it may say at once after a silence: the layers of a large image.
+/// The burst allowed after an idle period: enough for the layers of a large image.
 const BURST: f64 = 50.0;
-/// Events that wait, on different subjects; the oldest goes first when there are more.
+/// Queued events, each on a different subject. Beyond this the oldest is dropped.
 const WAITING_MAX: usize = 256;
 
 /// A queue behind a token bucket.
@@ -20,7 +21,7 @@ pub(super) struct Outbox {
     filled: Instant,
 }
 
-/// What an event is about: a later one replaces one that still waits.
+/// Returns the subject of an event. A new event replaces a queued one with the same subject.
 fn subject(body: &EventBody) -> (u8, Option<TaskId>) {
     match body {
         EventBody::Start { task }
@@ -40,7 +41,7 @@ impl Outbox {
         }
     }
 
-    /// Queues an event; returns the one that was dropped for it, if any.
+    /// Queues an event. Returns the event that was dropped to make space, if any.
     pub(super) fn push(&mut self, body: EventBody) -> Option<EventBody> {
         let about = subject(&body);
         if let Some(stale) = self
@@ -59,7 +60,7 @@ impl Outbox {
         }
     }
 
-    /// The next event that may be said now.
+    /// Returns the next event if the rate limit allows it.
     pub(super) fn pop(&mut self, now: Instant) -> Option<EventBody> {
         let gained = now.saturating_duration_since(self.filled).as_secs_f64() * RATE;
         self.tokens = (self.tokens + gained).min(BURST);
@@ -72,10 +73,10 @@ impl Outbox {
         Some(body)
     }
 
-    /// When [`Self::pop`] has something.
+    /// Returns the time at which [`Self::pop`] yields an event.
     pub(super) fn due(&self) -> Option<Instant> {
         let missing = (1.0 - self.tokens).max(0.0);
-        // Rounded up, or a wake-up might come just too early, again and again.
+        // Round up, or the task could repeatedly wake up just too early.
         let wait = Duration::from_secs_f64(missing / RATE) + Duration::from_millis(1);
         (!self.waiting.is_empty()).then(|| self.filled + wait)
     }

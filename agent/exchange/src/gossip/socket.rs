@@ -1,4 +1,4 @@
-//! The UDP socket: one for both address families where it listens on all addresses.
+//! The UDP socket. It serves both address families when it listens on all addresses.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use socket2::{Domain, Protocol, Type};
 use tokio::net::UdpSocket;
 
-/// What the kernel may queue, if it allows as much: a thousand members that all speak at once to a seed that is busy
-/// for a moment, at what a datagram of 1200 bytes costs it.
+/// The requested kernel buffer size. It holds one 1200-byte datagram, with overhead, from each of a
+/// thousand members while a seed is briefly busy.
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 pub(super) struct Socket {
@@ -25,7 +25,7 @@ impl Socket {
         if listen.is_ipv6() && listen.ip().is_unspecified() {
             socket.set_only_v6(false)?;
         }
-        // The kernel silently gives less than asked for; a refusal is no reason not to run either.
+        // The kernel may silently grant less. An error is not fatal either.
         for result in [
             socket.set_recv_buffer_size(BUFFER_BYTES),
             socket.set_send_buffer_size(BUFFER_BYTES),
@@ -52,13 +52,13 @@ impl Socket {
         Ok((length, canonical(from)))
     }
 
-    /// The next datagram, if one has arrived.
+    /// Returns the next datagram if one has arrived.
     pub(super) fn try_receive(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         let (length, from) = self.udp.try_recv_from(buffer).ok()?;
         Some((length, canonical(from)))
     }
 
-    /// Sends a datagram, waiting only for room in the kernel's queue. Nobody learns whether it arrived.
+    /// Sends a datagram, waiting only for space in the kernel's queue. Delivery is not confirmed.
     pub(super) async fn send(&self, to: SocketAddr, datagram: &[u8]) {
         let to = match to.ip() {
             IpAddr::V4(ip) if self.v6 => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
@@ -70,7 +70,7 @@ impl Socket {
     }
 }
 
-/// An IPv4 sender, as a socket for both families names it, under its own address.
+/// Converts an IPv4-mapped address from a dual-stack socket to plain IPv4.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

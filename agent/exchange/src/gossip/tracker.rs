@@ -1,5 +1,5 @@
-//! The tracker without a tracker server: every call goes to the member that is home of the task, over an authenticated
-//! stream, or to this node's own home if that is it. [`tags`] asks homes what tags mean.
+//! A tracker without a tracker server. Each call goes to the task's home: over an authenticated
+//! stream, or directly if the home is this node. [`tags`] resolves tags at their homes.
 
 pub mod tags;
 
@@ -26,8 +26,8 @@ use tokio::sync::watch;
 use super::Roster;
 use super::home::HomeHandle;
 
-/// Blobs of one manifest whose homes are connected to before a client asks for any of them: more than a client asks for at
-/// once, few enough that a list of a thousand layers is not a thousand handshakes.
+/// Blobs per manifest whose homes are dialled before a client requests any. This is more than a
+/// client requests at once, but a list of a thousand layers does not cause a thousand handshakes.
 const PREPARED_MAX: usize = 16;
 
 /// The [`Tracker`] over gossip membership.
@@ -42,7 +42,7 @@ pub struct GossipTracker {
 }
 
 impl GossipTracker {
-    /// A tracker for the node `me`.
+    /// Creates a tracker for the node `me`.
     #[must_use]
     pub fn new(
         me: NodeId,
@@ -60,7 +60,8 @@ impl GossipTracker {
         }
     }
 
-    /// Where a member takes piece requests; `None` if gossip does not know it.
+    /// Returns the address at which a member serves pieces, or `None` if gossip does not know the
+    /// member.
     #[must_use]
     pub fn peer(&self, node: NodeId) -> Option<Peer> {
         let (_, roster) = self.peers.as_ref()?;
@@ -71,8 +72,9 @@ impl GossipTracker {
         })
     }
 
-    /// The members to ask about a task, best first. This node is always among them: it is its own last resort.
-    /// Members that did not answer lately are left out. Nobody is asked while this node isolates itself.
+    /// Returns the homes to try for a task, best first. This node is always included as a last
+    /// resort. Members that recently failed to respond are skipped. The list is empty while this
+    /// node is isolated.
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<NodeId> {
         if self.is_isolated() {
@@ -82,7 +84,7 @@ impl GossipTracker {
         }
     }
 
-    /// The same for a node that may be isolated.
+    /// Returns the homes to try for a task, even while this node is isolated.
     #[must_use]
     pub fn homes_if_reached(&self, task: &TaskId) -> Vec<NodeId> {
         let mut members = Vec::new();
@@ -97,8 +99,8 @@ impl GossipTracker {
         rendezvous::homes(self.me, rendezvous::order(task, members))
     }
 
-    /// Connects to the homes of tasks that may be asked for soon, so that the first call needs no handshake. Says nothing about
-    /// the tasks; a home that does not answer is found out by the calls.
+    /// Connects to the homes of tasks that may be requested soon, so that the first call needs no
+    /// handshake. Nothing is sent about the tasks. Later calls detect an unresponsive home.
     pub async fn prepare(&self, tasks: &[TaskId]) {
         let Some((transport, _)) = &self.peers else {
             return;
@@ -121,24 +123,25 @@ impl GossipTracker {
         }
     }
 
-    /// A receiver that tells when the members have changed.
+    /// Returns a receiver that signals membership changes.
     #[must_use]
     pub fn roster(&self) -> Option<watch::Receiver<Arc<Roster>>> {
         self.peers.as_ref().map(|(_, roster)| roster.clone())
     }
 
-    /// Whether this node has failed with everybody it asked, and asks the registry alone for a while.
+    /// Returns whether this node has failed to reach every member that it tried, and uses only the
+    /// registry for a while.
     #[must_use]
     pub fn is_isolated(&self) -> bool {
         self.isolation.borrow().is_isolated(Instant::now())
     }
 
-    /// A member could not be reached, or was silent.
+    /// Records that a member was unreachable or silent.
     pub fn member_failed(&self, node: NodeId) {
         if self.home.stood_still() {
             return;
         }
-        // Who has left, or never was a member, does not answer anybody.
+        // A member that has left, or never joined, is not expected to respond.
         let (others, port) = match self.peers.as_ref().map(|(_, roster)| roster.borrow()) {
             Some(roster) if roster.members.contains_key(&node) => {
                 (roster.members.len(), roster.me.peer.port())
@@ -158,7 +161,8 @@ impl GossipTracker {
         }
     }
 
-    /// A member did not answer a call. `before` is how many packets had come from it when the call was made.
+    /// Records that a member did not answer a call. `before` is its count of received packets at
+    /// the start of the call.
     fn member_silent(&self, node: NodeId, before: u64) {
         if self.home.stood_still() {
             return;
@@ -168,31 +172,32 @@ impl GossipTracker {
         self.member_failed(node);
     }
 
-    /// A member has answered, or has come by itself.
+    /// Records that a member has responded or has contacted this node.
     pub fn member_answered(&self) {
         if self.isolation.send_if_modified(Isolation::answered) {
             tracing::info!("no longer isolated: a member answers");
         }
     }
 
-    /// How often this node has isolated itself.
+    /// Returns how many times this node has isolated itself.
     #[must_use]
     pub fn isolations(&self) -> u64 {
         self.metrics.isolations.get()
     }
 
-    /// Waits for an isolation and then for its end: somebody answers, or it is time to try again.
+    /// Waits for an isolation to start and then to end. It ends when a member responds or a retry
+    /// is due.
     pub async fn isolation_over(&self) {
         let mut isolation = self.isolation.subscribe();
         let isolated = |isolation: &Isolation| isolation.is_isolated(Instant::now());
-        // The sender is this tracker's own.
+        // This tracker owns the sender.
         while let Ok(Some(until)) = isolation
             .wait_for(isolated)
             .await
             .map(|isolation| isolation.until())
         {
             let answered = isolation.wait_for(|isolation| isolation.until() != Some(until));
-            // A second term may have begun meanwhile.
+            // A second isolation may have started in the meantime.
             let _ = tokio::time::timeout_at(until.into(), answered).await;
             if !self.is_isolated() {
                 return;
@@ -226,14 +231,14 @@ impl GossipTracker {
         }
     }
 
-    /// Packets that have come from a member.
+    /// Returns the number of packets received from a member.
     fn received(&self, node: NodeId) -> u64 {
         self.peers
             .as_ref()
             .map_or(0, |(transport, _)| transport.received(node))
     }
 
-    /// Waits for what a member was asked for as long as something comes from it.
+    /// Waits for a member's response as long as its packets keep arriving.
     async fn while_alive<T>(
         &self,
         node: NodeId,
@@ -268,7 +273,8 @@ impl GossipTracker {
     }
 }
 
-/// Records a timeout also when the caller has gone. Otherwise every new pull would wait for the same dead member.
+/// Records a timeout even if the caller is cancelled. Otherwise every new pull would wait for the
+/// same dead member.
 struct Verdict<'a> {
     tracker: &'a GossipTracker,
     node: NodeId,
@@ -298,7 +304,7 @@ impl Drop for Verdict<'_> {
     }
 }
 
-/// A home that answers another question than the asked one.
+/// Returns the error for a reply that does not match the call.
 fn confused<T>() -> Result<T, TrackerError> {
     Err(TrackerError::Unreachable {
         reason: "the answer does not fit the call".to_owned(),

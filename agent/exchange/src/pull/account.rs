@@ -1,4 +1,4 @@
-//! What one pull got from whom, and the line that is said of it when it ends.
+//! Counts a pull's bytes by source and produces its final log line.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,7 @@ use serde::Serialize;
 use super::PullError;
 use crate::traces::{Side, Work};
 
-/// What has come of a task, and how fast more may. The segments of one file share it.
+/// The byte counts and the rate limit of a task. The segments of one file share them.
 #[derive(Debug)]
 pub(crate) struct Inflow {
     pub(super) account: Account,
@@ -30,7 +30,8 @@ impl Inflow {
     }
 }
 
-/// Bytes by source, counted before they are stored: the piece that completes a blob ends its pull.
+/// Bytes by source. They are counted before they are stored, because storing the last piece ends
+/// the pull.
 #[derive(Debug, Default)]
 pub(super) struct Account(Mutex<Got>);
 
@@ -40,20 +41,21 @@ struct Got {
     peers: BTreeMap<NodeId, u64>,
 }
 
-/// Why the registry was asked although other members may have the blob. Of several the last one here is said.
+/// The reason the registry was used although other members may have the blob. If several apply, the
+/// last variant is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reason {
-    /// Peers did not deliver within a reader's budget.
+    /// Peers did not deliver within a reader's time budget.
     PeersSlow,
-    /// No home of the task answered.
+    /// No home of the task responded.
     HomeSilent,
     /// There is no other member.
     Alone,
-    /// This node fails with everybody, and asks the registry alone for a while.
+    /// This node cannot reach any member, and uses only the registry for a while.
     Isolated,
-    /// Others cut the blob into pieces of another size.
+    /// Other members use a different piece size for the blob.
     CutDifferently,
-    /// What peers gave before did not match the blob's digest.
+    /// The bytes from peers in an earlier pull did not match the blob's digest.
     Distrusted,
 }
 
@@ -70,7 +72,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Bytes of a pull by where they came from.
+/// The bytes of a pull by source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Received {
     /// From other members.
@@ -96,7 +98,7 @@ impl Account {
         lock(&self.0).registry += bytes;
     }
 
-    /// What is to be said at the end.
+    /// Returns the final summary.
     pub(super) fn close(
         &self,
         repository: String,
@@ -118,29 +120,29 @@ impl Account {
     }
 }
 
-/// A pull that has ended, for whoever asks about it later.
+/// The record of a finished pull.
 #[derive(Clone, Debug, Serialize)]
 pub struct Ended {
     pub(super) task: String,
     /// The repository, or the file.
     what: String,
-    /// The same with its registry, and the tag where that is known.
+    /// The repository with its registry, and with the tag if known.
     pub(super) name: String,
-    /// When it ended (RFC 3339).
+    /// The end time (RFC 3339).
     ended: String,
     bytes: u64,
     ms: u64,
     from_peers: u64,
     from_source: u64,
-    /// Members that gave some of it.
+    /// The number of members that sent pieces.
     peers: usize,
-    /// Why the source was asked although others may have had it.
+    /// The reason the source was used although peers may have had the blob.
     reason: Option<String>,
-    /// Why it ended early.
+    /// The reason it ended early.
     error: Option<String>,
 }
 
-/// How a pull went.
+/// The summary of a pull.
 #[derive(Debug)]
 pub(super) struct Statement {
     repository: String,
@@ -153,7 +155,7 @@ pub(super) struct Statement {
 }
 
 impl Statement {
-    /// The same to be kept.
+    /// Converts the summary to a record for the history.
     pub(super) fn ended(
         &self,
         task: &TaskId,
@@ -175,7 +177,7 @@ impl Statement {
         }
     }
 
-    /// The same for a trace.
+    /// Converts the summary to a trace span.
     pub(super) fn step(&self, outcome: &Result<(), PullError>) -> Work {
         let mut facts = vec![
             ("darter.repository", self.repository.clone().into()),
@@ -197,7 +199,7 @@ impl Statement {
         }
     }
 
-    /// Says it, as one line for people and as fields for machines.
+    /// Logs the summary, as a readable message and as structured fields.
     pub(super) fn log(&self, task: &TaskId, outcome: &Result<(), PullError>) {
         macro_rules! say {
             ($level:ident, $($text:tt)+) => {
@@ -241,7 +243,7 @@ impl fmt::Display for Statement {
             (_, 0) => write!(f, "100 % from {peers}")?,
             (0, _) => f.write_str("100 % from the registry")?,
             (from_peers, _) => {
-                // Neither share is said to be nothing, or all.
+                // Never round a share to 0 % or 100 %.
                 let share = (from_peers * 100 / all).clamp(1, 99);
                 write!(
                     f,

@@ -1,8 +1,9 @@
-//! With which headers clients of this node were let into repositories a moment ago.
+//! The headers with which this node's clients were recently authorized, by repository.
 //!
-//! A layer is fetched by several requests, and the token of the client that asked for it may expire between two of them. Directly
-//! its one request would run to the end. Clients get a new token for the next layer, or the next image, of the same repository:
-//! that one is good for the rest. Headers go to the registry and the repository that they were seen for, and nowhere else.
+//! A layer takes several requests, and the client's token may expire between two of them. A direct
+//! download would be a single request and would complete. Clients obtain a new token for the next
+//! layer or image in the same repository, and that token works for the remaining requests. Headers
+//! are only ever sent to the registry and repository that they were seen for.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -18,10 +19,10 @@ use serde::Deserialize;
 
 use super::Client;
 
-/// Repositories that are remembered; the one longest without a client is forgotten.
+/// Repositories to remember. The least recently used one is evicted.
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
-/// Headers are used for others no longer than this after their client came: most tokens have expired by then.
+/// How long a client's headers are reused for other pulls. Most tokens have expired by then.
 const USED_FOR: Duration = Duration::from_secs(600);
 
 /// The latest client of each repository.
@@ -34,13 +35,13 @@ impl Default for Admitted {
 }
 
 impl Admitted {
-    /// The registry has let a client into its repository.
+    /// Records that the registry authorized `client` for its repository.
     pub(super) fn note(&self, client: &Client, now: Instant) {
         let repository = (client.registry.clone(), client.repository.clone());
         lock(&self.0).put(repository, (client.clone(), now));
     }
 
-    /// Who came last to the repository of `client`.
+    /// Returns the latest client of the same repository as `client`.
     pub(super) fn latest(&self, client: &Client, now: Instant) -> Option<Client> {
         let repository = (client.registry.clone(), client.repository.clone());
         let admitted = lock(&self.0);
@@ -49,14 +50,15 @@ impl Admitted {
     }
 }
 
-/// What a token says of itself.
+/// The claims of a token.
 #[derive(Deserialize)]
 struct Claims {
-    /// In seconds since 1970.
+    /// The expiry time, in seconds since 1970.
     exp: u64,
 }
 
-/// For how long a client's token is still good, where that can be read: most registries give JSON web tokens (RFC 7519).
+/// Returns the remaining lifetime of a client's token, if it is readable. Most registries issue
+/// JSON web tokens (RFC 7519).
 pub(super) fn expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     let claims = token

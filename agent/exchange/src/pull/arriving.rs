@@ -1,9 +1,10 @@
-//! Pieces that are on their way from the registry, for clients that wait for them: a client hears of the registry's bytes as they
-//! come, however large a piece is and however slow the link.
+//! Streams incomplete pieces from the registry to waiting clients. A client receives the bytes as
+//! they arrive, however large the piece or slow the link.
 //!
-//! There is nothing to compare such bytes with before the whole blob is here, be the piece complete or not. So they are given as
-//! the registry gives them, and [`darter_store::Reader`] compares them with what was stored in the end, which may have come from
-//! somebody else. Not here: pieces from peers, of which nothing is given before they have matched their digest.
+//! These bytes cannot be verified until the whole blob is present, even if their piece is complete.
+//! They are therefore forwarded as received. [`darter_store::Reader`] later compares them with the
+//! stored piece, which may have come from another source. Pieces from peers are never forwarded
+//! before they match their digest.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -15,39 +16,40 @@ use darter_tracker::PieceIndex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Bytes of a piece that are told of at once, and the time after which fewer are.
+/// Readers are woken after this many new bytes, or for fewer bytes after `TOLD_AGAIN`.
 const TOLD_BYTES: usize = 256 * 1024;
 const TOLD_AGAIN: Duration = Duration::from_millis(2);
 
-/// What has come of the pieces of one pull that are not complete.
+/// The bytes received so far for the incomplete pieces of one pull.
 #[derive(Debug, Default)]
 pub(super) struct Arriving {
-    /// At most a piece for each run that is open.
+    /// At most one piece per open run.
     pieces: Mutex<BTreeMap<PieceIndex, Coming>>,
-    /// Counts the parts and the arrivals, so that whoever waits looks again.
+    /// Counts chunks and arrivals, to wake waiting readers.
     come: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
 struct Coming {
-    /// Two runs may bring the same piece, since a home can be late: it is the one that began last that is given.
+    /// Two runs may fetch the same piece because a home can be late. Readers follow the arrival
+    /// that started last.
     arrival: u64,
     parts: Vec<Bytes>,
-    /// Bytes that nobody was told of, and when somebody was told last.
+    /// Bytes received since readers were last woken, and the time of that wake-up.
     untold: usize,
     told: Option<Instant>,
 }
 
-/// One piece of one run, until it is stored or its response has broken off.
+/// One piece of one run, until it is stored or its response breaks off.
 pub(super) struct Arrival<'a> {
     all: &'a Arriving,
     piece: PieceIndex,
-    /// Which one of all it is.
+    /// Distinguishes this arrival from all others.
     number: u64,
 }
 
 impl Arriving {
-    /// A piece begins to come.
+    /// Registers a piece that starts to arrive.
     pub(super) fn begin(&self, piece: PieceIndex) -> Arrival<'_> {
         let mut number = 0;
         self.come.send_modify(|count| {
@@ -70,7 +72,7 @@ impl Arriving {
         }
     }
 
-    /// Waits for what comes of `piece` from the byte `at` of it on, for as long as it takes.
+    /// Waits, without a timeout, for bytes of `piece` from offset `at`.
     pub(super) async fn after(&self, piece: PieceIndex, at: u64) -> Bytes {
         let mut come = self.come.subscribe();
         loop {
@@ -81,7 +83,7 @@ impl Arriving {
                 return bytes;
             }
             if come.changed().await.is_err() {
-                // The sender is a part of this very struct.
+                // Unreachable, because `self` owns the sender.
                 std::future::pending::<()>().await;
             }
         }
@@ -89,7 +91,7 @@ impl Arriving {
 }
 
 impl Arrival<'_> {
-    /// More of the piece has come. Who waits is told of it, but not of each few bytes where they come fast.
+    /// Adds a chunk to the piece. Wake-ups of readers are batched when chunks arrive quickly.
     pub(super) fn part(&self, bytes: &Bytes) {
         let mut pieces = lock(&self.all.pieces);
         let Some(coming) = pieces
@@ -125,7 +127,7 @@ impl Drop for Arrival<'_> {
     }
 }
 
-/// What of the part that has the byte `at` comes from there on.
+/// Returns the rest of the chunk that contains offset `at`.
 fn following(parts: &[Bytes], at: u64) -> Option<Bytes> {
     let mut at = at as usize;
     for part in parts {
@@ -189,7 +191,7 @@ mod tests {
         assert!(told(1), "of fewer after a while");
     }
 
-    /// They may come in any order, and one may end before the other: what is given is always one response's.
+    /// The runs may interleave and end in any order. Readers always see the bytes of one response.
     #[test]
     fn two_runs_that_bring_the_same_piece_are_not_mixed() {
         let (arriving, piece) = (Arriving::default(), PieceIndex(3));

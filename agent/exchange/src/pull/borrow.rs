@@ -1,5 +1,5 @@
-//! Has others get what the container runtime of this node keeps: one blob after the other is read, and this node vouches for its
-//! pieces as if they had come from a registry.
+//! Shares the blobs of this node's container runtime with peers. The blobs are read one at a time,
+//! and this node signs their pieces as if they had come from a registry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,28 +13,30 @@ use tokio::time::sleep;
 
 use super::Flights;
 
-/// Bytes per second: some GiB in the first minute, and a tenth of what a disk and a core can do.
+/// Bytes per second: a few GiB in the first minute, and a tenth of the capacity of a disk and a CPU
+/// core.
 const READ_RATE: u64 = 64 << 20;
 
-/// How often is looked what the runtime has got, and whether a pull is over: those who wait for it have the disk and the cores.
+/// How often to scan the runtime's blobs, and to check whether pulls have finished. Pulls have
+/// priority for the disk and the CPU.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// Goes through the runtime's blobs.
+/// Iterates over the runtime's blobs.
 pub struct Borrowing {
     flights: Arc<Flights>,
     limit: RateLimit,
-    /// What is to be read, the next one last.
+    /// The blobs still to read, in reverse order.
     left: Vec<Lent>,
-    /// What is not to be read again.
+    /// The blobs that must not be read again.
     refused: BTreeSet<TaskId>,
-    /// What the runtime has got since then, it has not got from this agent.
+    /// A blob that the runtime obtained after this time did not come from this agent.
     began: SystemTime,
-    /// Why the runtime's directory could not be read, which is said once.
+    /// The last error from reading the runtime's directory, so that it is logged only once.
     trouble: Option<String>,
 }
 
 impl Borrowing {
-    /// For the pulls of this node.
+    /// Creates an iterator that works alongside this node's pulls.
     pub fn new(flights: Arc<Flights>) -> Self {
         let limit = RateLimit::following(Arc::new(AtomicU64::new(READ_RATE)));
         Self {
@@ -47,7 +49,7 @@ impl Borrowing {
         }
     }
 
-    /// Waits until another blob can be given to others: for ever if there is no runtime.
+    /// Waits until another blob can be served to peers. Never resolves if there is no runtime.
     pub async fn next(&mut self) -> TaskId {
         if !self.flights.context.store.has_runtime() {
             return std::future::pending().await;
@@ -67,7 +69,7 @@ impl Borrowing {
 
     async fn look(&mut self) {
         let store = self.flights.context.store.clone();
-        // It fails only when the runtime is shutting down.
+        // This fails only when tokio is shutting down.
         let Ok((found, unreadable)) = tokio::task::spawn_blocking(move || store.lent()).await
         else {
             return;
@@ -87,7 +89,7 @@ impl Borrowing {
             self.flights.context.metrics.misses.evade();
         }
         self.left = found;
-        // What the runtime has deleted need not be remembered.
+        // Forget the blobs that the runtime has deleted.
         let refused = std::mem::take(&mut self.refused);
         self.left
             .retain(|lent| !(refused.contains(&lent.task) && self.refused.insert(lent.task)));
@@ -99,7 +101,7 @@ impl Borrowing {
             sleep(LOOK_EVERY).await;
         }
         let Ok(geometry) = self.flights.geometry(&task, length) else {
-            // It has no bytes, or too many.
+            // The blob is empty or too large.
             self.refused.insert(task);
             return false;
         };
@@ -112,7 +114,8 @@ impl Borrowing {
             Ok(taken) => taken,
             Err(StoreError::Gone | StoreError::Stopped) => false,
             Err(StoreError::Full { .. } | StoreError::Unwritable { .. }) => {
-                // The others would be read in vain too. The next look waits until the cache can be written.
+                // The remaining blobs would fail too. The next scan waits until the cache is
+                // writable.
                 self.left.clear();
                 false
             }

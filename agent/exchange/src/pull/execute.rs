@@ -1,4 +1,4 @@
-//! Carries out what the core asks for: one future per action, each ending in an event for the loop.
+//! Runs the core's actions. Each action is one future that ends in an event for the loop.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,10 +24,12 @@ use super::task::Event;
 use crate::peer::{self, Line, PeerError};
 use crate::traces::{Side, Work};
 
-/// Bytes that are read from the registry at a time: progress is seen at least this often, and a fetcher holds little.
+/// The size of one read from the registry. It keeps progress reports frequent and a fetcher's
+/// buffer small.
 pub(super) const READ_BYTES: usize = 64 * 1024;
 
-/// Waits for a turn at a peer, on the line of the last one if there is one, and takes a place for what it brings if there is one then.
+/// Waits for a turn at a peer, reusing the previous turn stream if there is one. Then takes a
+/// download permit if one is free.
 pub(super) async fn ask(
     context: &Context,
     places: &Arc<Places>,
@@ -44,7 +46,7 @@ pub(super) async fn ask(
     }
 }
 
-/// Gets one piece from a peer into the store, on the turn that `ticket` names.
+/// Fetches one piece from a peer on the turn `ticket` and stores it.
 pub(super) async fn take(
     context: &Context,
     flight: &Flight,
@@ -78,12 +80,13 @@ pub(super) async fn take(
         ],
         error: came.as_ref().err().map(ToString::to_string),
     });
-    // The place is held until the piece is stored, or lost.
+    // The permit is held until the piece is stored or has failed.
     match came {
         Ok((proof, bytes, way)) => {
             let length = bytes.length();
             place.came(length as u32);
-            // Before they are written: the write that completes the blob ends the pull, and with it this job.
+            // Count before writing: the write that completes the blob ends the pull, and this job
+            // with it.
             context.metrics.received(way, length);
             context.tally.peer(peer.addr, length);
             flight.inflow.account.add_peer(peer.id, length);
@@ -93,7 +96,8 @@ pub(super) async fn take(
                 Ok(_) => {
                     tracing::debug!(%task, piece = piece.0, peer = %peer.addr, transport = %way, "downloading piece");
                     if flight.inflow.limit.is_set() {
-                        // The piece is here; its place is free when it is within the limits.
+                        // Report the piece now, but hold its permit until the rate limit allows
+                        // more.
                         let _ = flight.events.send(Event::Piece(peer.id, piece)).await;
                         flight.inflow.limit.clear().await;
                         return Event::Nothing;
@@ -116,7 +120,7 @@ pub(super) async fn take(
     }
 }
 
-/// A session that this node begins.
+/// Opens a session with a peer.
 pub(super) async fn connect(context: &Context, offer: Offer, peer: Peer) -> Event {
     let Some(transport) = &context.transport else {
         return Event::Unreachable(peer.id);
@@ -140,7 +144,7 @@ pub(super) async fn connect(context: &Context, offer: Offer, peer: Peer) -> Even
     }
 }
 
-/// What this node holds of a blob.
+/// Returns an offer of the pieces that this node holds.
 pub(crate) fn own_offer(blob: &Blob) -> Offer {
     Offer {
         task: *blob.task(),
@@ -150,19 +154,20 @@ pub(crate) fn own_offer(blob: &Blob) -> Offer {
     }
 }
 
-/// Sends what a session's queue holds until it is closed; then says that nothing more will come.
+/// Sends the frames of a session's queue until it is closed, and then `Finished`.
 pub(super) async fn talk(mut sender: Sender, mut news: mpsc::Receiver<SessionFrame>) {
     while let Some(frame) = news.recv().await {
         if sender.send(&frame).await.is_err() {
             return;
         }
     }
-    // The other side may be gone already, which is what this would tell it.
+    // An error means that the peer is gone and no longer needs the frame.
     let _ = sender.send(&SessionFrame::Finished).await;
     sender.finish();
 }
 
-/// Turns what a neighbour says into events until it stops. Tells whether it goes on serving.
+/// Turns a neighbour's frames into events until the session ends. Returns whether the neighbour
+/// keeps serving pieces.
 pub(super) async fn listen(
     mut receiver: Receiver,
     peer: NodeId,
@@ -182,19 +187,20 @@ pub(super) async fn listen(
     }
 }
 
-/// A run to be fetched from the registry.
+/// A run to fetch from the registry.
 pub(super) struct Order {
-    /// Where, and with whose headers.
+    /// The URL and headers to use.
     pub(super) origin: BlobOrigin,
-    /// Its name.
+    /// The id of the run.
     pub(super) run: RunId,
-    /// Its pieces.
+    /// The pieces to fetch.
     pub(super) pieces: PieceRange,
     /// Whether a client waits for one of them.
     pub(super) awaited: bool,
 }
 
-/// Fetches a run of pieces from the registry: one ranged response, read a piece per credit. While one is stored the next is read.
+/// Fetches a run from the registry with one range request, reading one piece per credit. The next
+/// piece is read while the previous one is stored.
 pub(super) async fn fetch(
     context: &Context,
     flight: &Flight,
@@ -233,7 +239,7 @@ pub(super) async fn fetch(
     event
 }
 
-/// Ends early, and without an event, where nothing more is to be read.
+/// Reads and stores a run. Ends early with `Event::Nothing` if the rest is no longer wanted.
 async fn read_run(
     context: &Context,
     flight: &Flight,
@@ -251,10 +257,11 @@ async fn read_run(
     let range = geometry.offset(pieces.first)
         ..geometry.offset(last) + u64::from(geometry.piece_length(last));
     let over = || Event::Nothing;
-    // The request goes out with the first credit, so that a run that is held up does not make the registry wait.
+    // Send the request only with the first credit, so that a delayed run does not keep the registry
+    // waiting.
     credits.recv().await.ok_or_else(over)?;
     let fetched = async {
-        // A client's next bytes do not stand in line behind what others fetch ahead.
+        // Bytes that a client is waiting for must not queue behind prefetches.
         if awaited {
             context
                 .upstream
@@ -277,7 +284,7 @@ async fn read_run(
             if at > 0 {
                 credits.recv().await.ok_or_else(over)?;
             }
-            // Until it is stored, so that nobody who reads it finds a gap.
+            // Kept until the piece is stored, so that readers never see a gap.
             let arrival = flight.arriving.begin(piece);
             let length = geometry.piece_length(piece);
             let bytes = read_piece(&mut body, &arrival, length, run, flight)
@@ -290,7 +297,7 @@ async fn read_run(
                 storing.push_back(store(context, flight, run, piece, bytes, arrival))
             }
             Err(event) => {
-                // What has come before is kept, and the loop hears of it first.
+                // Store the earlier pieces and report them to the loop before the error.
                 while let Some(Ok(())) = storing.next().await {}
                 return Err(event);
             }
@@ -302,7 +309,7 @@ async fn read_run(
     Ok(())
 }
 
-/// Does what is begun while `next` is waited for.
+/// Polls the futures in `begun` while waiting for `next`.
 async fn beside<T>(
     begun: &mut FuturesOrdered<impl Future<Output = Result<(), Event>>>,
     next: impl Future<Output = Result<T, Event>>,
@@ -316,7 +323,7 @@ async fn beside<T>(
     }
 }
 
-/// Stores a piece that has come from the registry, vouches for it, and tells the loop.
+/// Signs and stores a piece from the registry, and notifies the loop.
 async fn store(
     context: &Context,
     flight: &Flight,
@@ -343,7 +350,7 @@ async fn store(
         .map_err(|_| Event::Nothing)
 }
 
-/// Waits for the beginning of an answer, and tells from time to time that the registry still works on it.
+/// Waits for the response headers, and periodically reports that the registry is still working.
 async fn answered<T>(
     answer: impl Future<Output = T>,
     run: RunId,
@@ -354,7 +361,7 @@ async fn answered<T>(
     loop {
         match tokio::time::timeout(wait, &mut answer).await {
             Ok(answer) => return answer,
-            // Said again soon.
+            // A dropped event is repeated soon.
             Err(_) => drop(events.try_send(Event::OriginWorks(run))),
         }
         wait = times::PULSE;
@@ -383,7 +390,7 @@ async fn read_piece(
         }
         if told.elapsed() >= times::PULSE {
             told = tokio::time::Instant::now();
-            // Only news of progress, which the next piece brings as well.
+            // This only reports progress, which the next piece does as well.
             let _ = flight.events.try_send(Event::OriginProgress(run));
         }
     }
@@ -404,7 +411,7 @@ fn failed(run: RunId, task: &TaskId, error: OriginError) -> Event {
     Event::OriginFailed(run, failure, error)
 }
 
-/// A write that failed ends the pull.
+/// Converts a failed write into the error that ends the pull.
 pub(super) fn store_failed(error: &StoreError) -> super::PullError {
     super::PullError::Store {
         reason: error.to_string(),

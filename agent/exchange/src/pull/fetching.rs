@@ -1,12 +1,12 @@
-//! How much the pulls of this node fetch from registries, all together.
+//! Counts the open registry runs across all pulls of this node.
 
 use tokio::sync::watch;
 
-/// Runs of all pulls.
+/// The total number of open runs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fetching(watch::Sender<usize>);
 
-/// What one pull knows of the others. Dropped, it has none itself.
+/// One pull's share of the total. Dropping it removes the share.
 #[derive(Debug)]
 pub(super) struct Share {
     all: Fetching,
@@ -15,7 +15,7 @@ pub(super) struct Share {
 }
 
 impl Fetching {
-    /// The share of a pull that fetches nothing yet.
+    /// Returns a share with no runs.
     pub(super) fn share(&self) -> Share {
         Share {
             all: self.clone(),
@@ -26,12 +26,12 @@ impl Fetching {
 }
 
 impl Share {
-    /// Runs that the others have.
+    /// Returns the number of runs of the other pulls.
     pub(super) fn elsewhere(&self) -> usize {
         self.all.0.borrow().saturating_sub(self.own)
     }
 
-    /// Tells how many this one has.
+    /// Sets the number of runs of this pull.
     pub(super) fn set(&mut self, own: usize) {
         let before = std::mem::replace(&mut self.own, own);
         if before != own {
@@ -41,9 +41,9 @@ impl Share {
         }
     }
 
-    /// Waits until another number of runs is open.
+    /// Waits until the total changes.
     pub(super) async fn changed(&mut self) {
-        // The sender is held by this very share.
+        // This share owns a sender, so the channel stays open.
         let _ = self.changes.changed().await;
     }
 }

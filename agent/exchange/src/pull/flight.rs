@@ -1,4 +1,5 @@
-//! One pull per digest per node: finds the one in progress or begins it, and lets any number of clients read from it.
+//! Finds or starts the one pull of a digest on this node, and lets any number of clients read from
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -44,99 +45,102 @@ use crate::gossip::tracker::GossipTracker;
 use crate::tally::Tally;
 use crate::traces::Traces;
 
-/// Events that wait for a pull's loop; whoever sends more waits. A piece is an event, and the loop takes microseconds.
+/// Events queued for a pull's loop. Further senders wait. Each piece is one event, which the loop
+/// handles in microseconds.
 const EVENTS_MAX: usize = 256;
 
-/// Pulls at a time on one node; a client beyond that is passed on to the registry. Each costs some 100 KiB.
+/// Concurrent pulls on one node, at roughly 100 KiB each. Further clients are passed through to the
+/// registry.
 pub(super) const FLIGHTS_MAX: usize = 512;
 
-/// How often a client is let into a pull that ends at the same moment.
+/// How often a client tries to join a pull that ends at the same moment.
 const JOIN_ATTEMPTS: usize = 3;
 
-/// Pulls in progress that are shown at a time.
+/// Pulls in progress that are displayed at a time.
 const LIVE_MAX: usize = 50;
 
-/// Blobs that failed their digest and are fetched from the registry alone for now.
+/// Blobs that failed verification and are fetched only from the registry for now.
 const DISTRUSTED_MAX: usize = 1024;
 
-/// What every pull of this node works with.
+/// The services that all pulls of this node share.
 pub struct Context {
-    /// Where bytes are checked and kept.
+    /// Verifies and stores bytes.
     pub store: Arc<Store>,
-    /// Registries.
+    /// The client for registries.
     pub upstream: Arc<Upstream>,
-    /// The homes.
+    /// The client for homes.
     pub tracker: Arc<GossipTracker>,
-    /// Peers; `None` without a secret.
+    /// Connections to peers; `None` without a secret.
     pub transport: Option<Transport>,
     /// Membership and events; `None` without a secret.
     pub gossip: Option<Arc<Gossip>>,
     /// The cluster's keys.
     pub keys: Arc<ClusterKeys>,
-    /// This node's key, which vouches for what it fetches.
+    /// This node's key, which signs the pieces that it fetches.
     pub node: Arc<NodeKey>,
-    /// The limits on how fast this node receives and sends.
+    /// This node's download and upload rate limits.
     pub limits: Arc<RateLimits>,
-    /// How blobs are cut where nobody has cut them yet.
+    /// Chooses the piece size of blobs that have no layout yet.
     pub piece_size: PieceSizeRule,
     /// Counters.
     pub metrics: Arc<Metrics>,
-    /// What came from where.
+    /// Bytes received per source.
     pub tally: Arc<Tally>,
-    /// What is told to a collector.
+    /// Spans for a trace collector.
     pub traces: Traces,
 }
 
 /// The pulls of this node.
 pub struct Flights {
     pub(super) context: Context,
-    /// For pieces on their way from peers.
+    /// Permits for pieces in transit from peers.
     pub(super) places: Arc<Places>,
     pub(super) fetching: Fetching,
     flights: Mutex<BTreeMap<TaskId, Arc<Flight>>>,
     beginning: tokio::sync::Mutex<()>,
-    /// Blobs whose bytes did not match, with the proofs of those who vouched for them.
+    /// Blobs that failed verification, with the proofs of their pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<(PieceIndex, PieceProof)>>>,
-    /// Who was let into which repositories lately.
+    /// Recently authorized clients, by repository.
     pub(super) admitted: Admitted,
     pub(super) loops: TaskTracker,
     pub(super) stopping: CancellationToken,
     next_reader: AtomicU64,
-    /// What is started before it is asked for.
+    /// Layers that are fetched before a client requests them.
     pub(super) prefetch: Prefetch,
     pub(super) past: Past,
     pub(super) files: Known,
     names: Names,
-    /// Files of unknown length that are read from their sources.
+    /// Files of unknown length that this node is reading from their sources.
     pub(super) sources: Sources,
 }
 
-/// What a client reads of a blob.
+/// A client's position and range in a blob.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wants {
-    /// The piece that it waits for.
+    /// The piece that the client is waiting for.
     pub(super) at: PieceIndex,
-    /// What it wants; `None` is everything.
+    /// The pieces that it wants, or `None` for all.
     pub(super) part: Option<PieceRange>,
 }
 
-/// One pull, as its clients and peers see it.
+/// The state of one pull that its clients and peers share.
 pub(super) struct Flight {
     pub(super) blob: Arc<Blob>,
     pub(super) readers: Mutex<BTreeMap<ReaderId, Wants>>,
     pub(super) readers_changed: Notify,
-    /// What comes from the registry at this moment.
+    /// The pieces that are arriving from the registry.
     pub(super) arriving: Arriving,
     pub(super) inflow: Arc<Inflow>,
-    /// Whether it is a segment or a part of a file, which says what became of it.
+    /// Whether this is a segment or part of a file. The file then reports the outcome.
     pub(super) is_segment: bool,
-    /// Which piece went which way.
+    /// The origin and recipients of each piece.
     pub(super) trail: Trail,
-    /// Whether a client was given bytes before their piece was stored: no other answer can be given to it any more.
+    /// Whether a client has received bytes before their piece was stored. Its response can then no
+    /// longer be replaced.
     pub(super) given: AtomicBool,
-    /// For how many clients it is fetched ahead of their asking.
+    /// The number of clients for which the blob is being prefetched.
     pub(super) ahead: AtomicUsize,
-    /// What this node alone has of it.
+    /// The pieces that only this node has.
     pub(super) unshared: Mutex<Unshared>,
     pub(super) events: mpsc::Sender<Event>,
     failed: watch::Receiver<Option<PullError>>,
@@ -147,7 +151,7 @@ impl Flight {
         lock(&self.readers).clone()
     }
 
-    /// Waits for the end of the pull: why it failed, or nothing if it did not.
+    /// Waits for the pull to end. Returns its error if it failed.
     pub(super) async fn end(&self) -> Option<PullError> {
         let mut failed = self.failed.clone();
         failed
@@ -159,7 +163,7 @@ impl Flight {
 }
 
 impl Flights {
-    /// No pulls yet.
+    /// Creates an empty set of pulls.
     #[must_use]
     pub fn new(context: Context) -> Arc<Self> {
         Arc::new(Self {
@@ -181,10 +185,12 @@ impl Flights {
         })
     }
 
-    /// Opens a blob for reading, and pulls it if it is not here. Failures before the first bytes come from the stream.
+    /// Opens a blob for reading, and pulls it if it is not cached. The stream reports failures that
+    /// occur before the first bytes.
     ///
     /// # Errors
-    /// See [`PullError`]; nothing was given to the client yet, so its request may be passed on to the registry.
+    /// See [`PullError`]. The client has received nothing yet, so its request can be passed through
+    /// to the registry.
     pub async fn open(self: &Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError> {
         match self.open_for(request.clone(), None).await {
             Err(PullError::Full { .. }) if self.may_go_in_parts(&request) => {
@@ -194,7 +200,7 @@ impl Flights {
         }
     }
 
-    /// The same for a part, which counts for its `file`.
+    /// Opens a blob, or a part whose bytes are counted towards `file`.
     pub(super) async fn open_for(
         self: &Arc<Self>,
         request: BlobRequest,
@@ -257,7 +263,7 @@ impl Flights {
         })
     }
 
-    /// Opens a blob that no registry is asked for.
+    /// Opens a blob without contacting a registry.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -291,8 +297,8 @@ impl Flights {
         .stream())
     }
 
-    /// The pull of a blob, begun if there is none, unless there are `flights_max` already. Without an asker peers alone
-    /// are asked. A segment of a `file` counts for that.
+    /// Returns the pull of a blob, starting one unless `flights_max` are running. Without an
+    /// `asker`, only peers are used. A segment's bytes are counted towards `file`.
     pub(super) async fn join(
         self: &Arc<Self>,
         (task, length): (TaskId, u64),
@@ -304,9 +310,9 @@ impl Flights {
         if self.stopping.is_cancelled() {
             return Err(PullError::Stopping);
         }
-        // One blob is begun at a time, so that no two are begun for one task while room is made on the disk.
+        // Start one pull at a time, so that a task cannot get a second pull during eviction.
         let _beginning = self.beginning.lock().await;
-        // One that says its goodbyes takes nobody in any more.
+        // A pull that is shutting down accepts no new clients.
         if let Some(flight) = lock(&self.flights)
             .get(&task)
             .filter(|flight| !flight.events.is_closed())
@@ -360,7 +366,7 @@ impl Flights {
         Ok(flight)
     }
 
-    /// A blob that is whole here.
+    /// Returns the blob if it is complete in the cache.
     pub(super) fn whole(&self, task: &TaskId) -> Option<Arc<Blob>> {
         self.context
             .store
@@ -368,7 +374,7 @@ impl Flights {
             .filter(|blob| blob.state().borrow().outcome == Outcome::Complete)
     }
 
-    /// Room for a blob. What was fetched ahead and not read yet makes room for what is asked for.
+    /// Reserves space for a blob. Prefetched blobs that are still unread are released if necessary.
     pub(super) async fn create(
         &self,
         task: TaskId,
@@ -385,7 +391,8 @@ impl Flights {
         }
     }
 
-    /// How the blob is cut: as the cluster does already, as a former run of this node did, or by the rule.
+    /// Returns the blob's piece layout: the stored one, else the cluster's, else a new one by the
+    /// rule.
     pub(super) fn geometry(&self, task: &TaskId, length: u64) -> Result<Geometry, PullError> {
         let known = self
             .context
@@ -406,7 +413,8 @@ impl Flights {
         })
     }
 
-    /// Hands a session that a peer began to the pull of its task; gives it back if there is none.
+    /// Hands an incoming session to the pull of its task. Returns the stream if there is no such
+    /// pull.
     pub(crate) async fn session(
         &self,
         peer: NodeId,
@@ -428,19 +436,19 @@ impl Flights {
         }
     }
 
-    /// Notes that a piece was uploaded to `peer`, so that its fetcher may ask for more.
+    /// Records that a piece was uploaded to `peer`, so that its fetcher may request more.
     pub(crate) fn uploaded(&self, task: &TaskId, peer: NodeId, piece: PieceIndex) {
         if let Some(flight) = lock(&self.flights).get(task) {
             flight
                 .trail
                 .gave(peer, piece, flight.blob.geometry().pieces());
-            // Where the queue is full the piece counts as uploaded some time later.
+            // If the queue is full, the piece counts as uploaded some time later.
             let _ = flight.events.try_send(Event::Uploaded(piece));
         }
     }
 
-    /// The piece to name on the next turn that is offered: one that nobody else has, while this is being pulled, and else what
-    /// `stored` says.
+    /// Returns the piece to suggest with the next turn. During a pull, this is a piece that no
+    /// other member has. Otherwise `stored` chooses.
     pub(crate) fn name_piece(
         &self,
         task: &TaskId,
@@ -450,24 +458,25 @@ impl Flights {
         flight.map_or_else(stored, |flight| lock(&flight.unshared).name())
     }
 
-    /// What comes from peers, in bytes per second, as far as that is known.
+    /// Returns the download rate from peers in bytes per second, if known.
     pub(crate) fn rate(&self) -> Option<u64> {
         self.places.rate()
     }
 
-    /// How many bytes lack of a blob that is being pulled, to a piece; nothing of one that is not.
+    /// Returns the missing bytes of a blob, rounded to whole pieces, or `None` if it is not being
+    /// pulled.
     pub(super) fn lacks(&self, task: &TaskId) -> Option<u64> {
         let flight = lock(&self.flights).get(task).cloned()?;
         let (geometry, held) = (flight.blob.geometry(), flight.blob.held());
         Some(u64::from(geometry.pieces() - held.count()) * u64::from(geometry.piece_size().bytes()))
     }
 
-    /// Lets more pieces than usual be on their way here where peers take long to answer.
+    /// Allows more pieces in transit when peers are slow to respond.
     pub(crate) fn widen(&self, answer: Duration) {
         self.places.widen(answer);
     }
 
-    /// What a pull has got from where, or the last one of that task.
+    /// Returns the bytes by source of a task's current or last pull.
     #[must_use]
     pub fn received(&self, task: &TaskId) -> Option<Received> {
         let flight = lock(&self.flights).get(task).cloned();
@@ -476,13 +485,13 @@ impl Flights {
             .or_else(|| self.past.received(task))
     }
 
-    /// Which images blobs are of.
+    /// Returns the map from blobs to images.
     #[must_use]
     pub fn names(&self) -> &Names {
         &self.names
     }
 
-    /// What a task is called by people: its image, or its file if that was pulled lately.
+    /// Returns a task's readable name: its image, or its file if that was pulled recently.
     #[must_use]
     pub fn name(&self, task: &TaskId) -> Option<String> {
         task.content()
@@ -490,19 +499,20 @@ impl Flights {
             .or_else(|| self.past.name(task))
     }
 
-    /// The limits on how fast this node receives and sends.
+    /// Returns this node's download and upload rate limits.
     #[must_use]
     pub fn limits(&self) -> Arc<RateLimits> {
         self.context.limits.clone()
     }
 
-    /// Where it is noted what is given to others.
+    /// Returns the sink for trace spans, which uploads also use.
     #[must_use]
     pub fn traces(&self) -> Traces {
         self.context.traces.clone()
     }
 
-    /// The pulls in progress, up to a number that people can look at, as their loops see them. One piece makes no map.
+    /// Returns snapshots of a limited number of pulls in progress. Single-piece pulls have no
+    /// useful map and are skipped.
     pub async fn live(&self) -> Vec<Live> {
         let cut = |flight: &&Arc<Flight>| flight.blob.geometry().pieces() > 1;
         let flights: Vec<_> = lock(&self.flights)
@@ -519,19 +529,19 @@ impl Flights {
         join_all(looks).await.into_iter().flatten().collect()
     }
 
-    /// The last pulls as they looked at their end, the last one first.
+    /// Returns the final snapshots of recent pulls, newest first.
     #[must_use]
     pub fn last_looks(&self) -> Vec<Live> {
         self.past.shown()
     }
 
-    /// How the last pulls went, the last one first.
+    /// Returns the records of recent pulls, newest first.
     #[must_use]
     pub fn ended(&self) -> Vec<Ended> {
         self.past.ended()
     }
 
-    /// Says how a file went whose parts say nothing of themselves.
+    /// Reports the outcome of a file, whose parts do not report their own.
     pub(super) fn tell_of_file(
         &self,
         task: &TaskId,
@@ -546,13 +556,13 @@ impl Flights {
         self.past.note(statement.ended(task, name, outcome), None);
     }
 
-    /// The tasks that are being pulled.
+    /// Returns the tasks that are being pulled.
     #[must_use]
     pub fn active(&self) -> BTreeSet<TaskId> {
         lock(&self.flights).keys().copied().collect()
     }
 
-    /// Ends every pull and waits for their loops. Clients' responses are cut.
+    /// Stops every pull and waits for the loops. Responses to clients are aborted.
     pub async fn stop(&self) {
         self.stopping.cancel();
         self.loops.close();
@@ -570,7 +580,7 @@ impl Flights {
         }
     }
 
-    /// Throws a blob away that does not match its digest. The next pull of it asks the registry alone.
+    /// Discards a blob that does not match its digest. Its next pull uses only the registry.
     pub(super) fn distrust(&self, blob: &Blob) {
         let task = *blob.task();
         tracing::error!(%task, "the bytes do not match the digest: thrown away, the registry alone is asked next");
@@ -584,7 +594,8 @@ impl Flights {
         self.context.store.discard(&task);
     }
 
-    /// A distrusted blob was fetched again and is right: whoever vouched for other bytes is named.
+    /// Clears the distrust of a blob that has now been verified. Returns the earlier proofs that
+    /// vouched for different bytes.
     pub(super) fn settled(&self, blob: &Blob) -> Vec<(PieceIndex, PieceProof)> {
         let Some(before) = lock(&self.distrusted).remove(blob.task()) else {
             return Vec::new();
@@ -607,7 +618,7 @@ impl std::fmt::Debug for Flights {
     }
 }
 
-/// A client's place among the readers of a pull, given up when it goes.
+/// A client's registration as a reader of a pull. Dropping it removes the reader.
 struct Seat {
     flight: Arc<Flight>,
     id: ReaderId,
@@ -647,13 +658,13 @@ impl Drop for Seat {
     }
 }
 
-/// The bytes that a client asked for, in order, as they become known to be right.
+/// The requested bytes in order, each released once it has passed its checks.
 pub type BlobStream = BoxStream<'static, Result<Bytes, PullError>>;
 
 struct Reading {
     reader: Reader,
     seat: Option<Seat>,
-    /// The client counts as asking until its response ends.
+    /// Keeps the request active for prefetching until the response ends.
     asked: Option<AskedSeat>,
 }
 
@@ -690,10 +701,10 @@ impl Reading {
         );
         let arrives = self.reader.may_run_ahead();
         let ended = tokio::select! {
-            // What is stored is given even if the pull has failed meanwhile.
+            // Stored bytes are served even if the pull has failed since.
             biased;
             bytes = self.reader.next() => match bytes {
-                // The pull that threw the blob away knows why.
+                // The pull that discarded the blob has the actual error.
                 Err(StoreError::Gone) => flight.end().await.or(Some(StoreError::Gone.into())),
                 bytes => return Ok(bytes?),
             },
@@ -705,11 +716,11 @@ impl Reading {
         };
         match ended {
             Some(error) => Err(error),
-            // The loop has ended without a verdict: everything is stored.
+            // The loop ended without an error, and everything is stored.
             None if self.reader.blob().state().borrow().outcome == Outcome::Complete => {
                 Ok(self.reader.next().await?)
             }
-            // It has failed in a way that nobody foresaw, and nothing more would ever come.
+            // The loop failed unexpectedly, so no more bytes will arrive.
             None => Err(PullError::Unavailable {
                 reason: "the pull broke off".to_owned(),
             }),

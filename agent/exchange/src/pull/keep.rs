@@ -1,4 +1,5 @@
-//! Keeps a small blob that the registry gave to a client past the swarm, so that others can have it from here.
+//! Caches a small blob whose download bypassed the swarm, so that peers can fetch it from this
+//! node.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use darter_tracker::{PieceIndex, TaskId};
 use super::{Flights, PullError};
 
 impl Flights {
-    /// Puts a blob into the cache and tells its home, while the client goes on. One that is here or being pulled stays as it is.
+    /// Stores a blob and registers it with its home in the background. Does nothing if the blob is
+    /// cached or being pulled.
     pub fn keep(self: &Arc<Self>, task: TaskId, bytes: Bytes) {
         if self.whole(&task).is_some() || self.active().contains(&task) {
             return;

@@ -1,4 +1,4 @@
-//! Tells the home of a blob what is here of it, where no pull does that.
+//! Registers a stored blob with its home outside a pull.
 
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_tracker::{Bitmap, EventBody, Geometry, NodeId, RegisterRequest, TaskId, Tracker as _};
@@ -6,7 +6,8 @@ use darter_tracker::{Bitmap, EventBody, Geometry, NodeId, RegisterRequest, TaskI
 use super::Flights;
 
 impl Flights {
-    /// Tells a home, and the whole cluster if the home says so and `everybody` may be told. Returns whether the home has heard it.
+    /// Registers a blob with `home`. Also announces it to the cluster if `everybody` is set and the
+    /// home requests it. Returns whether the home received the call.
     pub async fn make_known(
         &self,
         home: NodeId,
@@ -21,7 +22,7 @@ impl Flights {
                 let wanted = everybody && response.advertise && response.geometry == Some(geometry);
                 if let Some(gossip) = self.context.gossip.as_ref().filter(|_| wanted) {
                     gossip.publish(EventBody::Length { task, geometry });
-                    // None is no quarter: it is a start.
+                    // Less than one quarter is announced as a start.
                     gossip.publish(match quarters {
                         0 => EventBody::Start { task },
                         quarters => EventBody::Progress { task, quarters },

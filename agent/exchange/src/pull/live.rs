@@ -1,7 +1,9 @@
-//! A pull as people watch it: which member has which pieces, and where each of them came from.
+//! The view of a pull for the status pages: the pieces of each member, and the origin of each
+//! piece.
 //!
-//! A pull notes who fetched a piece from the registry, which its proof says, and what this node has given to whom. All else is put
-//! together when somebody looks. What others hold is known as far as they have told it to this node, or had it from here.
+//! A pull records the fetcher of each piece, taken from its proof, and the pieces that this node
+//! uploaded to each peer. The rest is assembled on demand. A peer's pieces are known only if it
+//! announced them to this node or received them from it.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -10,7 +12,7 @@ use darter_common::lock::lock;
 use darter_tracker::{Bitmap, NodeId, PieceIndex};
 use serde::Serialize;
 
-/// Pieces of which a map tells, evenly spread over the blob: as many as can be told apart on a phone.
+/// Pieces shown in a map, spread evenly over the blob. A phone screen can display this many.
 const CELLS_MAX: u32 = 128;
 
 /// A pull, in progress or just ended.
@@ -19,42 +21,42 @@ pub struct Live {
     pub(super) task: String,
     /// The repository, or the file.
     pub(super) what: String,
-    /// The same with its registry, and the tag where that is known.
+    /// The repository with its registry, and with the tag if known.
     pub(super) name: String,
     pub(super) bytes: u64,
     pub(super) pieces: u32,
-    /// Since it began, or how long it took.
+    /// The elapsed time, or the total time once it has ended.
     pub(super) ms: u64,
-    /// What came from the registry, or the file's source, and from other members.
+    /// Bytes from the registry or the file's source, and bytes from other members.
     pub(super) from_source: u64,
     pub(super) from_peers: u64,
-    /// This node, then those with which it exchanges pieces.
+    /// This node, followed by its neighbours.
     pub(super) holders: Vec<Holder>,
-    /// Why it ended early.
+    /// The reason it ended early.
     pub(super) error: Option<String>,
 }
 
 /// A member and its pieces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Holder {
-    /// As the log names it.
+    /// The member's id, as it appears in the log.
     node: String,
-    /// How many pieces it has.
+    /// The number of pieces that it has.
     held: u32,
-    /// A letter for each piece that is told of, in their order; see [`Origin`].
+    /// One letter per displayed piece, in order; see [`Origin`].
     map: String,
 }
 
-/// Where a member has a piece from.
+/// The origin of a member's copy of a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
-    /// It does not have it.
+    /// The member does not have the piece.
     Missing,
-    /// It fetched it from the registry.
+    /// The member fetched it from the registry.
     Registry,
-    /// Another member gave it.
+    /// Another member sent it.
     Member,
-    /// It was there before this pull began, or nobody has told.
+    /// It predates this pull, or its origin was not reported.
     Unknown,
 }
 
@@ -69,25 +71,25 @@ impl Origin {
     }
 }
 
-/// What one pull notes of its pieces: some bytes for each.
+/// The piece history of one pull, at a few bytes per piece.
 #[derive(Debug, Default)]
 pub(super) struct Trail(Mutex<Noted>);
 
 #[derive(Debug, Default)]
 struct Noted {
-    /// Who fetched them from the registry.
+    /// The member that fetched each piece from the registry.
     fetchers: BTreeMap<PieceIndex, NodeId>,
-    /// What this node gave.
+    /// The pieces that this node uploaded to each peer.
     given: BTreeMap<NodeId, Bitmap>,
 }
 
 impl Trail {
-    /// Notes that a piece has come that `fetcher` had from the registry.
+    /// Records the arrival of a piece that `fetcher` fetched from the registry.
     pub(super) fn came(&self, piece: PieceIndex, fetcher: NodeId) {
         lock(&self.0).fetchers.entry(piece).or_insert(fetcher);
     }
 
-    /// Notes that `peer` has got a piece from here. `pieces` is how many the blob has.
+    /// Records the upload of a piece to `peer`. `pieces` is the blob's piece count.
     pub(super) fn gave(&self, peer: NodeId, piece: PieceIndex, pieces: u32) {
         lock(&self.0)
             .given
@@ -96,7 +98,7 @@ impl Trail {
             .insert(piece);
     }
 
-    /// A member that is known to have the pieces `held`, if it has any.
+    /// Describes a member that is known to have the pieces `held`.
     pub(super) fn holder(&self, node: NodeId, held: &Bitmap) -> Holder {
         let noted = lock(&self.0);
         let mut held = held.clone();
@@ -120,7 +122,7 @@ impl Trail {
     }
 }
 
-/// The pieces that a map tells of.
+/// Returns the pieces that a map shows.
 fn cells(pieces: u32) -> impl Iterator<Item = PieceIndex> {
     let cells = pieces.min(CELLS_MAX);
     (0..cells).map(move |cell| {
@@ -149,7 +151,7 @@ mod tests {
         trail.gave(other, PieceIndex(0), 5);
         let mine = trail.holder(me, &held(5, &[0, 1, 3]));
         assert_eq!((mine.held, mine.map.as_str()), (3, "rm-u-"));
-        // It has told of two, and had one from here.
+        // The peer announced two pieces and received one from this node.
         let theirs = trail.holder(other, &held(5, &[1, 4]));
         assert_eq!((theirs.held, theirs.map.as_str()), (3, "mr--u"));
     }

@@ -1,4 +1,5 @@
-//! Which image a blob is of, as its clients asked for it: for people, who know no digests.
+//! Maps blobs to the image names that clients requested, so that users see names instead of
+//! digests.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -7,24 +8,25 @@ use darter_common::lock::lock;
 use darter_tracker::Digest;
 use lru::LruCache;
 
-/// Manifests and blobs that have a name: those of some hundred images. What was longest of no interest loses it.
+/// Named manifests and blobs, enough for a few hundred images. The least recently used entry is
+/// evicted.
 const NAMED_MAX: NonZeroUsize = NonZeroUsize::new(8192).unwrap();
 
-/// Entries of one manifest that get a name. Images have up to 127 layers.
+/// Entries per manifest that get a name. Images have up to 127 layers.
 const PARTS_MAX: usize = 256;
 
-/// From a layer to its manifest, to the index of that, to its name.
+/// The longest chain: from a layer to its manifest, to the index, to the name.
 const STEPS_MAX: usize = 3;
 
 #[derive(Clone, Debug)]
 enum Named {
-    /// By a client: `registry.example.org/app:1.2`.
+    /// The name that a client requested, such as `registry.example.org/app:1.2`.
     Image(Arc<str>),
-    /// A manifest lists it.
+    /// The manifest that lists this entry.
     Part(Digest),
 }
 
-/// What clients have asked for lately.
+/// The names of recently requested images.
 #[derive(Debug)]
 pub struct Names(Mutex<LruCache<Digest, Named>>);
 
@@ -35,23 +37,24 @@ impl Default for Names {
 }
 
 impl Names {
-    /// A client got a manifest by that name.
+    /// Records that a client received `manifest` under `name`.
     pub fn name(&self, manifest: Digest, name: &str) {
         lock(&self.0).put(manifest, Named::Image(name.into()));
     }
 
-    /// A manifest lists these. A layer of several images is one of the last that was asked for.
+    /// Records the entries of a manifest. A shared layer belongs to the image that was requested
+    /// last.
     pub fn list(&self, manifest: Digest, parts: impl IntoIterator<Item = Digest>) {
         let mut named = lock(&self.0);
         for part in parts.into_iter().take(PARTS_MAX) {
-            // A name of its own says more.
+            // An entry's own name is more specific.
             if !matches!(named.get(&part), Some(Named::Image(_))) {
                 named.put(part, Named::Part(manifest));
             }
         }
     }
 
-    /// The image that a blob or manifest is of.
+    /// Returns the image that a blob or manifest belongs to.
     #[must_use]
     pub fn of(&self, digest: &Digest) -> Option<String> {
         let named = lock(&self.0);
@@ -83,7 +86,7 @@ mod tests {
             [index, manifest, layer].map(|it| names.of(&it)),
             [(); 3].map(|()| Some("r.example/app:1".to_owned()))
         );
-        // Two that claim to list each other have none.
+        // Two manifests that list each other have no name.
         names.list(digest(4), [digest(5)]);
         names.list(digest(5), [digest(4)]);
         assert_eq!(names.of(&digest(4)), None);

@@ -1,4 +1,4 @@
-//! Whom a pull asks: where its clients asked, with their headers.
+//! The URLs and headers that a pull fetches with. They come from its clients.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
@@ -9,20 +9,20 @@ use http::header::ACCEPT;
 use super::admitted::{self, Admitted};
 use super::{BlobRequest, Client};
 
-/// Clients whose address and headers are kept to fetch with: the latest are the likeliest to be good still.
+/// Clients whose URL and headers are kept. The latest are the most likely to be valid.
 const ORIGINS_MAX: usize = 8;
 
-/// Credentials that were refused and are remembered. Beyond it one may be tried again.
+/// Rejected credentials to remember. Beyond this, one may be tried again.
 const REFUSED_MAX: usize = 64;
 
-/// With credentials that end so soon the next request may be the last: it is to bring as much as one can. A run of the usual length
-/// takes less.
+/// If credentials expire within this time, the next request may be the last and should fetch as
+/// much as possible. A typical run takes less.
 const ENDS_SOON: Duration = Duration::from_secs(20);
 
 /// A client of a pull.
 #[derive(Clone, Debug)]
 pub(super) struct Asker {
-    /// Where it asked, and its headers.
+    /// The client's URL and headers.
     pub(super) origin: BlobOrigin,
     client: Option<Client>,
 }
@@ -35,7 +35,7 @@ impl Asker {
         }
     }
 
-    /// The repository that was asked, or the file, for people.
+    /// Returns the readable name of the requested repository or file.
     pub(super) fn repository(&self) -> String {
         let path = self.origin.url.path();
         if self.origin.version.is_some() || !path.contains("/v2/") {
@@ -54,7 +54,7 @@ impl Asker {
             .map_or_else(by_path, |client| client.repository.clone())
     }
 
-    /// That, and the same with the registry.
+    /// Returns the repository name without and with its registry.
     pub(super) fn names(&self) -> [String; 2] {
         let repository = self.repository();
         let whole = match self.origin.url.authority() {
@@ -65,7 +65,7 @@ impl Asker {
     }
 }
 
-/// What a file is called for people: without the query, which may hold a secret.
+/// Returns the readable name of a file. The query is omitted because it may contain a secret.
 pub(super) fn file(origin: &BlobOrigin) -> String {
     format!(
         "{}{}",
@@ -74,19 +74,19 @@ pub(super) fn file(origin: &BlobOrigin) -> String {
     )
 }
 
-/// The clients of a pull, in the order in which they are of use, the best last.
+/// The clients of a pull, ordered by usefulness, best last.
 #[derive(Default)]
 pub(super) struct Origins {
     good: Vec<Asker>,
-    /// Those that the registry refuses by now. They may get other credentials.
+    /// Clients that the registry now rejects. Their credentials may be renewed.
     stale: Vec<Asker>,
     refused: BTreeSet<Credential>,
-    /// The home has told of a pause of another registry than this one.
+    /// Whether the home has reported a pause for a different registry.
     pub(super) is_other: bool,
 }
 
 impl Origins {
-    /// A client came.
+    /// Adds a client.
     pub(super) fn offer(&mut self, asker: Asker) {
         self.good
             .retain(|known| !same(&known.origin, &asker.origin));
@@ -96,17 +96,18 @@ impl Origins {
         }
     }
 
-    /// Whether no client has come.
+    /// Returns whether the pull has had no client.
     pub(super) fn is_empty(&self) -> bool {
         self.good.is_empty() && self.stale.is_empty()
     }
 
-    /// Whom to ask next.
+    /// Returns the origin for the next request.
     pub(super) fn best(&self) -> Option<&BlobOrigin> {
         self.good.last().map(|asker| &asker.origin)
     }
 
-    /// The registry refused this client; another's credentials may be good. Tells whether there is one.
+    /// Records that the registry rejected this client. Returns whether another client's credentials
+    /// are left to try.
     pub(super) fn refused(&mut self, origin: &BlobOrigin) -> bool {
         if self.refused.len() >= REFUSED_MAX {
             self.refused.clear();
@@ -122,12 +123,13 @@ impl Origins {
         !self.good.is_empty()
     }
 
-    /// Asks on with headers that the registry has taken meanwhile for the same repository; tells whether there are any.
+    /// Renews rejected clients with headers that the registry has since accepted for the same
+    /// repository. Returns whether there were any.
     pub(super) fn renew(&mut self, admitted: &Admitted, now: Instant) -> bool {
         let fresh = |asker: &Asker| {
             let latest = admitted.latest(asker.client.as_ref()?, now)?;
             let mut headers = latest.headers.clone();
-            // What a client accepts may have been said of a manifest.
+            // The newer `Accept` header may have been meant for a manifest.
             headers.remove(ACCEPT);
             headers.extend(
                 asker
@@ -154,7 +156,8 @@ impl Origins {
         any
     }
 
-    /// Whether a request that is made now may be the last: credentials have ended before, or will soon.
+    /// Returns whether the next request may be the last, because credentials have expired before or
+    /// will expire soon.
     pub(super) fn end_soon(&self, now: SystemTime) -> bool {
         let left = self
             .best()
@@ -163,7 +166,7 @@ impl Origins {
     }
 }
 
-/// Whether two clients asked for the same thing with the same headers.
+/// Returns whether two clients used the same URL and headers.
 fn same(one: &BlobOrigin, other: &BlobOrigin) -> bool {
     one.url == other.url && one.headers == other.headers
 }

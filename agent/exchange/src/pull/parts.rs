@@ -1,9 +1,10 @@
-//! Large files. They go in parts, and each part is a task of its own. So a node needs room for the parts that its clients read at
-//! the moment, and not for whole files: models that are larger than every cache leave their source once.
+//! Splits large files into parts, each a task of its own. A node then needs space only for the
+//! parts that its clients are reading. Even a model that is larger than every cache is fetched from
+//! its source only once.
 //!
-//! A layer or a smaller file goes in parts only where the cache has no room for the whole.
+//! A layer or a smaller file is split only if the cache has no space for all of it.
 //!
-//! Not here: files whose sources do not say how long they are (`segments`).
+//! `segments` handles files of unknown length.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -26,23 +27,24 @@ use super::{BlobRequest, PullError, origins};
 /// Files up to this length are one task.
 const WHOLE_BYTES_MAX: u64 = 1 << 30;
 
-/// The length of a part, the last one excepted. Members of all releases cut alike: another number needs another [`CONTEXT`].
+/// The length of every part but the last. All releases must split alike, so a new value needs a new
+/// [`CONTEXT`].
 const PART_BYTES: u64 = 128 << 20;
 
-/// Separates the names of parts from every other use of the hash, and those that were cut otherwise.
+/// Separates part ids from every other use of the hash, and from parts of a different length.
 const CONTEXT: &str = "darter: a part of a large file";
 
-/// Large files that can be asked about while they are read, and some time later.
+/// Large files whose status is available while they are read and for some time afterwards.
 const KNOWN_MAX: usize = 64;
 
-/// The large files that were read last, each with its length.
+/// The most recently read large files, with their lengths.
 pub(super) type Known = Mutex<Vec<(TaskId, u64, Arc<Inflow>)>>;
 
 impl Flights {
-    /// Opens a file for reading, as [`Self::open`] does a blob.
+    /// Opens a file for reading, like [`Self::open`] for a blob.
     ///
     /// # Errors
-    /// See [`PullError`]; nothing was given to the client yet.
+    /// See [`PullError`]. The client has received nothing yet.
     pub async fn open_file(
         self: &Arc<Self>,
         request: BlobRequest,
@@ -50,16 +52,18 @@ impl Flights {
         if request.length <= WHOLE_BYTES_MAX {
             return self.open(request).await;
         }
-        // Without a first part the source can answer instead, and clients do not wait long for an answer.
+        // Clients do not wait long for a response. If the first part fails, the source can answer
+        // instead.
         self.open_parts(request, times::TIMEOUT).await
     }
 
-    /// Whether parts would take less room than the whole, and may be given to the client before the whole has matched.
+    /// Returns whether parts need less space than the whole, and may be streamed before the whole
+    /// is verified.
     pub(super) fn may_go_in_parts(&self, request: &BlobRequest) -> bool {
         request.length > 2 * PART_BYTES && !self.context.store.verifies_before_stream()
     }
 
-    /// Opens a file or a blob as parts. The first part may wait for room as long as `patience`.
+    /// Opens a file or blob in parts. The first part waits up to `patience` for cache space.
     pub(super) async fn open_parts(
         self: &Arc<Self>,
         request: BlobRequest,
@@ -99,7 +103,7 @@ impl Flights {
         known.push((request.task, request.length, inflow.clone()));
     }
 
-    /// The length of a large file that was read lately, and what has come of it.
+    /// Returns the length of a recently read large file, and its bytes by source.
     #[must_use]
     pub fn large_file(&self, task: &TaskId) -> Option<(u64, Received)> {
         let files = lock(&self.files);
@@ -110,12 +114,12 @@ impl Flights {
     }
 }
 
-/// Where the part ends that has the byte at `offset`, in a file that goes on.
+/// Returns the end of the part that contains `offset`, ignoring the end of the file.
 fn part_end(offset: u64) -> u64 {
     (offset / PART_BYTES + 1) * PART_BYTES
 }
 
-/// The tasks that a file consists of, each with its length: itself, or its parts.
+/// Returns the tasks of a file with their lengths: the file itself, or its parts.
 #[must_use]
 pub fn tasks_of(file: TaskId, length: u64) -> Vec<(TaskId, u64)> {
     if length <= WHOLE_BYTES_MAX {
@@ -131,7 +135,7 @@ fn parts_of(file: TaskId, length: u64) -> Vec<(TaskId, u64)> {
         .collect()
 }
 
-/// The name of the part that begins there.
+/// Returns the id of the part that begins at `start`.
 fn part(file: &TaskId, start: u64) -> TaskId {
     let mut name = blake3::Hasher::new_derive_key(CONTEXT);
     name.update(file.to_string().as_bytes())
@@ -139,17 +143,18 @@ fn part(file: &TaskId, start: u64) -> TaskId {
     TaskId::file(*name.finalize().as_bytes())
 }
 
-/// A large file that a client reads.
+/// A large file that a client is reading.
 #[derive(Clone)]
 struct File {
     flights: Arc<Flights>,
     request: Arc<BlobRequest>,
-    /// What has come of all parts together.
+    /// The byte counts of all parts together.
     inflow: Arc<Inflow>,
 }
 
 impl File {
-    /// Opens the part that has the byte at `offset`, from there on. Room comes when clients have read what is held for them.
+    /// Opens the part that contains `offset`, starting there. Cache space frees up as clients read
+    /// the parts held for them.
     async fn open(&self, offset: u64, patience: Duration) -> Result<BlobStream, PullError> {
         let BlobRequest {
             length,
@@ -187,7 +192,7 @@ impl File {
         }
     }
 
-    /// Begins to get the next part while the client reads the one before.
+    /// Starts fetching the next part while the client reads the current one.
     fn prepare(self, offset: u64) -> Option<Next> {
         if offset >= self.request.range.end {
             return None;
@@ -195,7 +200,7 @@ impl File {
         let loops = self.flights.loops.clone();
         let next = async move {
             let mut part = self.open(offset, times::WORK_MAX).await?;
-            // A pull goes on while somebody waits for a piece.
+            // A pull continues only while a reader waits for a piece.
             let first = part.next().await;
             Ok(stream::iter(first).chain(part).boxed())
         };
@@ -203,23 +208,23 @@ impl File {
     }
 }
 
-/// A part that comes.
+/// A part that is being fetched in the background.
 type Next = AbortOnDropHandle<Result<BlobStream, PullError>>;
 
-/// What one client reads of a large file.
+/// One client's read of a large file.
 struct Reading {
     file: File,
     current: BlobStream,
     /// The part after the current one.
     next: Option<Next>,
-    /// Where that one begins.
+    /// The offset of the next part.
     next_at: u64,
-    /// Compares the whole file with the digest that it has for a name.
+    /// Verifies the whole file if its id is a digest.
     hasher: Option<Whole>,
-    /// The last bytes, until all have matched.
+    /// The last bytes, withheld until the whole file is verified.
     withheld: Option<Bytes>,
     began: Instant,
-    /// Bytes that the client has not been given.
+    /// Bytes that the client has not received yet.
     left: u64,
     failed: Option<PullError>,
 }
@@ -243,7 +248,7 @@ impl Reading {
         .boxed()
     }
 
-    /// The next bytes, the last ones once the whole has matched.
+    /// Returns the next bytes. The last ones are returned only after the whole file is verified.
     async fn checked(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
             let bytes = self.bytes().await?;
@@ -283,7 +288,7 @@ impl Reading {
 }
 
 impl File {
-    /// Nobody knows which part is wrong.
+    /// Discards all parts, because the corrupt one cannot be identified.
     fn distrust(&self) {
         for (part, _) in parts_of(self.request.task, self.request.length) {
             if let Some(part) = self.flights.whole(&part) {

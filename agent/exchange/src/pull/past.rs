@@ -1,4 +1,4 @@
-//! What is kept of pulls that have ended, for people and for the tasks' status.
+//! The history of finished pulls, for users and for the task status.
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
@@ -11,22 +11,22 @@ use lru::LruCache;
 use super::account::{Ended, Received};
 use super::live::Live;
 
-/// Pulls that are still accounted for after their end; of older ones nothing is told.
+/// Finished pulls whose byte counts are kept. Older ones are not reported.
 const RECEIVED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// Pulls whose end can be asked about: those of some images.
+/// Finished pulls whose records are kept, enough for a few images.
 const ENDED_MAX: usize = 256;
 
-/// Those of them that are shown as they looked at the end.
+/// Finished pulls whose final snapshot is kept.
 const SHOWN_MAX: usize = 4;
 
-/// The pulls that have ended.
+/// The finished pulls.
 pub(super) struct Past {
-    /// What they got from where.
+    /// Bytes by source.
     received: Mutex<LruCache<TaskId, Received>>,
-    /// How they went, the last one last.
+    /// The records, oldest first.
     ended: Mutex<VecDeque<Ended>>,
-    /// How the last of them looked at the end, the last one last.
+    /// The final snapshots of the latest pulls, oldest first.
     shown: Mutex<VecDeque<Live>>,
 }
 
@@ -41,7 +41,8 @@ impl Default for Past {
 }
 
 impl Past {
-    /// Keeps how a pull went, and how it looked if that can be shown. One piece makes no map.
+    /// Stores a pull's record and final snapshot. The snapshot of a single-piece pull has no useful
+    /// map and is dropped.
     pub(super) fn note(&self, ended: Ended, shown: Option<Live>) {
         push(&mut lock(&self.ended), ended, ENDED_MAX);
         if let Some(shown) = shown.filter(|shown| shown.pieces > 1) {
@@ -49,12 +50,12 @@ impl Past {
         }
     }
 
-    /// Keeps what the last pull of a task got from where.
+    /// Stores the bytes by source of a task's last pull.
     pub(super) fn account(&self, task: TaskId, received: Received) {
         lock(&self.received).put(task, received);
     }
 
-    /// What the last pull of a task was called.
+    /// Returns the name of a task's last pull.
     pub(super) fn name(&self, task: &TaskId) -> Option<String> {
         let task = task.to_string();
         lock(&self.ended)
@@ -68,18 +69,18 @@ impl Past {
         lock(&self.received).get(task).copied()
     }
 
-    /// The last one first.
+    /// Returns the records, newest first.
     pub(super) fn ended(&self) -> Vec<Ended> {
         lock(&self.ended).iter().rev().cloned().collect()
     }
 
-    /// The last one first.
+    /// Returns the snapshots, newest first.
     pub(super) fn shown(&self) -> Vec<Live> {
         lock(&self.shown).iter().rev().cloned().collect()
     }
 }
 
-/// Adds to the end of a queue that holds up to `max`.
+/// Appends to a queue of at most `max` items, dropping the oldest.
 fn push<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
     if queue.len() >= max {
         queue.pop_front();

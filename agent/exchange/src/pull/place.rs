@@ -1,5 +1,5 @@
-//! The places that pieces from peers need while they are in flight, shared by all pulls: [`Intake`] behind a lock, and a bell for each
-//! pull that waits.
+//! Download permits for pieces in transit from peers, shared by all pulls. This is [`Intake`]
+//! behind a lock, with a notifier for each waiting pull.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -8,13 +8,13 @@ use darter_common::lock::lock;
 use darter_swarm::intake::Intake;
 use tokio::sync::Notify;
 
-/// All places of this node.
+/// All download permits of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
     intake: Mutex<Intake<Bell>>,
 }
 
-/// Rings when its pull may ask for a piece.
+/// Notifies a pull that it may request a piece.
 #[derive(Clone, Debug, Default)]
 struct Bell(Arc<Notify>);
 
@@ -24,17 +24,17 @@ impl PartialEq for Bell {
     }
 }
 
-/// Where one pull waits for room.
+/// One pull's entry in the queue for permits.
 #[derive(Debug)]
 pub(crate) struct Seat {
     places: Arc<Places>,
-    /// The largest piece that it may ask for.
+    /// The size of the largest piece that the pull may request.
     bytes: u32,
     waits: bool,
     bell: Bell,
 }
 
-/// One place, given back when dropped.
+/// One download permit, released on drop.
 #[derive(Debug)]
 pub(crate) struct Place {
     places: Arc<Places>,
@@ -42,7 +42,7 @@ pub(crate) struct Place {
 }
 
 impl Places {
-    /// A place for a piece of at most so many bytes, if there is one now.
+    /// Takes a permit for a piece of at most `bytes`, if one is free.
     pub(crate) fn take(self: &Arc<Self>, bytes: u32) -> Option<Place> {
         let taken = self.change(|intake| intake.take(bytes));
         taken.then(|| Place {
@@ -51,7 +51,7 @@ impl Places {
         })
     }
 
-    /// Where a pull may wait whose pieces have at most so many bytes.
+    /// Creates a queue entry for a pull whose pieces have at most `bytes`.
     pub(crate) fn seat(self: &Arc<Self>, bytes: u32) -> Seat {
         Seat {
             places: self.clone(),
@@ -61,17 +61,17 @@ impl Places {
         }
     }
 
-    /// Gives room for more pieces than usual, or takes it away, as peers take so long to answer.
+    /// Adjusts the number of permits to the response time of peers.
     pub(crate) fn widen(&self, answer: Duration) {
         self.change(|intake| intake.widen(answer, Instant::now()));
     }
 
-    /// What comes from peers, in bytes per second, as far as that is known.
+    /// Returns the download rate from peers in bytes per second, if known.
     pub(crate) fn rate(&self) -> Option<u64> {
         self.change(|intake| intake.rate(Instant::now()))
     }
 
-    /// Looks at the places or changes them, and tells the pulls for which there is room then.
+    /// Runs `act` under the lock, then notifies the pulls for which a permit is free.
     fn change<T>(&self, act: impl FnOnce(&mut Intake<Bell>) -> T) -> T {
         let mut intake = lock(&self.intake);
         let outcome = act(&mut intake);
@@ -83,7 +83,8 @@ impl Places {
 }
 
 impl Seat {
-    /// Waits until this pull may ask for a piece. Cancelled, it keeps its position.
+    /// Waits until this pull may request a piece. The pull keeps its position if the future is
+    /// cancelled.
     pub(crate) async fn room(&mut self) {
         if !std::mem::replace(&mut self.waits, true) {
             self.places
@@ -93,17 +94,17 @@ impl Seat {
         self.waits = false;
     }
 
-    /// Does not wait any more.
+    /// Leaves the queue.
     pub(crate) fn leave(&mut self) {
         if std::mem::take(&mut self.waits) && !self.places.change(|intake| intake.leave(&self.bell))
         {
-            // Its bell has rung meanwhile.
+            // The pull was notified in the meantime.
             self.pass_on();
             self.bell = Bell::default();
         }
     }
 
-    /// Leaves the room of which it was told to the next pull.
+    /// Passes an unused notification on to the next pull.
     pub(crate) fn pass_on(&self) {
         self.places.change(Intake::pass_on);
     }
@@ -116,7 +117,7 @@ impl Drop for Seat {
 }
 
 impl Place {
-    /// The piece has come; `bytes` is its length.
+    /// Records the arrival of the piece, whose length is `bytes`.
     pub(crate) fn came(&self, bytes: u32) {
         self.places
             .change(|intake| intake.came(bytes, Instant::now()));
@@ -136,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether it is told of a place, looked at as a loop does that has other things to do as well.
+    /// Polls once for a free permit, like a loop that also has other work.
     fn told(seat: &mut Seat) -> bool {
         std::pin::pin!(seat.room()).now_or_never().is_some()
     }
@@ -151,7 +152,7 @@ mod tests {
         taken.pop();
         assert!(!told(&mut second) && told(&mut first));
         first.pass_on();
-        // Told, it goes away before it looks.
+        // The second pull is notified, but is dropped before it polls.
         drop(second);
         assert!(told(&mut third));
         taken.extend(places.take(1));

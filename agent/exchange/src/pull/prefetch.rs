@@ -1,8 +1,10 @@
-//! Fetches layers before their client asks for them, as [`darter_swarm::ahead`] says, and opens the way to their homes.
+//! Fetches layers before their client requests them, as [`darter_swarm::ahead`] decides, and
+//! connects to their homes.
 //!
-//! One loop owns the pulls that it has begun: each is an ordinary pull without a reader, which takes little
-//! ([`Task::handle_background`](darter_swarm::task::Task::handle_background)) until its client comes. A blob that is whole before
-//! that stays in the cache until the client has come or is given up; if room is wanted for what a client asks for, that goes first.
+//! One loop owns the pulls that it starts. Each is an ordinary pull without a reader, and uses few
+//! resources ([`Task::handle_background`](darter_swarm::task::Task::handle_background)) until its
+//! client arrives. A blob that completes earlier stays in the cache until the client arrives or is
+//! no longer expected. Requested blobs take priority when space is short.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,38 +27,39 @@ use super::origins::Asker;
 use super::task::Event;
 use super::{BlobRequest, Client, PullError};
 
-/// Pulls on this node up to which layers are fetched ahead: the other half is for what clients ask for.
+/// Prefetching starts only below this number of pulls. The other half is reserved for client
+/// requests.
 pub(super) const FLIGHTS_AHEAD_MAX: usize = FLIGHTS_MAX / 2;
 
-/// What is fetched ahead, and for whom.
+/// The prefetched layers and their clients.
 #[derive(Default)]
 pub(super) struct Prefetch {
     ahead: Mutex<Ahead<Client, How>>,
     changed: Notify,
     running: AtomicBool,
-    /// Whole blobs that their clients have not asked for yet: held, so that they are not evicted.
+    /// Complete blobs that their clients have not requested yet. Holding them prevents eviction.
     kept: Mutex<BTreeMap<AheadId, Arc<Blob>>>,
 }
 
-/// How a client asked for a layer, so that others can be asked for in the same way.
+/// A client's request for one layer, used as a template for the other layers.
 #[derive(Clone, Debug)]
 struct How {
     origin: BlobOrigin,
     client: Client,
 }
 
-/// How a pull that was begun ahead has ended, with the bytes that were fetched.
+/// The outcome of a prefetch, with the number of bytes fetched.
 enum End {
-    /// The blob is whole.
+    /// The blob is complete.
     Whole(Arc<Blob>, u64),
-    /// It failed, or did not begin.
+    /// The pull failed or did not start.
     Failed(u64),
-    /// It was told to stop.
+    /// The prefetch was cancelled.
     Stopped(u64),
 }
 
 impl Prefetch {
-    /// Lets go of what nobody has asked for yet; tells whether there was any.
+    /// Releases the blobs that no client has requested yet. Returns whether there were any.
     pub(super) fn let_go(&self) -> bool {
         let kept = std::mem::take(&mut *lock(&self.kept));
         !kept.is_empty()
@@ -71,7 +74,7 @@ pub(super) struct AskedSeat {
 }
 
 impl AskedSeat {
-    /// The client has been given a whole piece.
+    /// Records that the client has received a whole piece.
     pub(super) fn given(&mut self) {
         if !std::mem::replace(&mut self.given, true) {
             let prefetch = &self.flights.prefetch;
@@ -90,8 +93,9 @@ impl Drop for AskedSeat {
 }
 
 impl Flights {
-    /// A client was given a manifest with these layers. Opens connections to their homes, so that no handshake stands before
-    /// the first byte; nothing is fetched before the client asks.
+    /// Records that a client received a manifest with these layers. Connects to their homes, so
+    /// that no handshake delays the first byte. Nothing is fetched until the client requests a
+    /// layer.
     pub fn expect(self: &Arc<Self>, client: Client, layers: Vec<(TaskId, u64)>) {
         let tracker = self.context.tracker.clone();
         let tasks: Vec<TaskId> = layers.iter().map(|(task, _)| *task).collect();
@@ -106,7 +110,7 @@ impl Flights {
         self.prefetch.changed.notify_one();
     }
 
-    /// A client asks for a blob, which may be a layer of a manifest that it was given.
+    /// Records a request for a blob, which may be a layer of a manifest that the client received.
     pub(super) fn note_asked(self: &Arc<Self>, request: &BlobRequest) -> Option<AskedSeat> {
         let client = request.client.as_ref()?;
         let whole = request.range == (0..request.length);
@@ -125,7 +129,7 @@ impl Flights {
     }
 }
 
-/// Begins and ends pulls until the agent stops.
+/// Starts and stops prefetches until the agent stops.
 async fn run(flights: Arc<Flights>) {
     let prefetch = &flights.prefetch;
     let mut pulls = JoinSet::new();
@@ -178,7 +182,7 @@ async fn run(flights: Arc<Flights>) {
     pulls.shutdown().await;
 }
 
-/// What is to be done now, and when to look again.
+/// Returns the actions that are due, and the next deadline.
 fn due(flights: &Flights) -> (Vec<Move<How>>, Option<Instant>) {
     let now = Instant::now();
     let mut ahead = lock(&flights.prefetch.ahead);
@@ -201,7 +205,7 @@ async fn sleep_until(wake: Option<tokio::time::Instant>) {
     }
 }
 
-/// A place among those for whom a pull runs, given up when dropped.
+/// Keeps a pull running without a reader until it is dropped.
 pub(super) struct Place(Arc<Flight>);
 
 impl Place {
@@ -211,7 +215,7 @@ impl Place {
         Self(flight)
     }
 
-    /// Waits for the end of the pull: why it failed, or nothing if it did not.
+    /// Waits for the pull to end. Returns its error if it failed.
     pub(super) async fn end(&self) -> Option<PullError> {
         self.0.end().await
     }
@@ -224,7 +228,7 @@ impl Drop for Place {
     }
 }
 
-/// Pulls one layer until it is whole or `stop`.
+/// Pulls one layer until it is complete or `stop` is cancelled.
 async fn fetch(
     flights: &Arc<Flights>,
     task: TaskId,
@@ -259,7 +263,7 @@ async fn fetch(
         .await
     {
         Ok(flight) => {
-            // One that was begun for no client has nobody's credentials.
+            // A pull that was started without a client has no credentials.
             let _ = flight
                 .events
                 .send(Event::Client(Box::new(Asker::of(&request))))
@@ -279,7 +283,7 @@ async fn fetch(
         _ = place.end() => false,
         () = stop.cancelled() => true,
     };
-    // Another client may be reading it: then it was not in vain.
+    // The bytes are not wasted if another client is reading them.
     let read = !place.0.reading().is_empty();
     let bytes = if read {
         0
@@ -293,7 +297,7 @@ async fn fetch(
     }
 }
 
-/// Bytes of what is held now and was not before.
+/// Returns the size of the pieces that are in `now` but not in `before`.
 fn fetched(geometry: &Geometry, before: &Bitmap, now: &Bitmap) -> u64 {
     now.iter()
         .filter(|piece| !before.contains(*piece))
@@ -301,7 +305,7 @@ fn fetched(geometry: &Geometry, before: &Bitmap, now: &Bitmap) -> u64 {
         .sum()
 }
 
-/// The URL of another blob of the same repository, for one that is asked for in the plain form.
+/// Returns the URL of another blob in the same repository, if `url` has the standard form.
 fn sibling(url: &Uri, task: &TaskId) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/blobs/")?;
     let mut parts = url.clone().into_parts();

@@ -1,6 +1,8 @@
-//! Gets from peers what no client of this node has asked for: pieces that the disk has changed, and what an operator wants here.
+//! Fetches data from peers without a client request: pieces that are corrupt on disk, and tasks
+//! that an operator orders.
 //!
-//! The registry is not asked: nobody has lent credentials for that. What no peer has is fetched when the next client wants the blob.
+//! The registry is not used, because no client has supplied credentials. Pieces that no peer has
+//! are fetched when the next client requests the blob.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -14,13 +16,14 @@ use super::account::Inflow;
 use super::prefetch::{FLIGHTS_AHEAD_MAX, Place};
 use super::{Flights, PullError};
 
-/// Bytes per second that are read to be compared: a full cache of the usual size within an hour, and a hundredth of a core.
+/// The scrub rate in bytes per second. It covers a full cache of the usual size within an hour, at
+/// a hundredth of a CPU core.
 const READ_RATE: u64 = 8 << 20;
 
-/// How often is looked for something to compare or to repair.
+/// How often to check for blobs to scrub or repair.
 const LOOK_EVERY: Duration = Duration::from_secs(15);
 
-/// Compares each blob of the cache once in `every`, or never, and repairs what has rotted. Does not end.
+/// Scrubs each cached blob once per `every`, if set, and repairs corrupt pieces. Never returns.
 pub async fn run(flights: Arc<Flights>, every: Option<Duration>) {
     let limit = RateLimit::following(Arc::new(AtomicU64::new(READ_RATE)));
     let store = flights.context.store.clone();
@@ -41,7 +44,8 @@ pub async fn run(flights: Arc<Flights>, every: Option<Duration>) {
 }
 
 impl Flights {
-    /// Gets a task from peers alone, and tells whether it is here; fails if it cannot be begun. A pull ends by itself when nobody delivers.
+    /// Fetches a task from peers only, and returns whether it is complete. Fails if the pull cannot
+    /// start. The pull ends by itself if no peer delivers.
     pub async fn fetch_from_peers(
         self: &Arc<Self>,
         task: TaskId,
@@ -50,7 +54,7 @@ impl Flights {
         self.fetch_for(task, length, None).await
     }
 
-    /// The same for a segment, which counts for its `file`.
+    /// Fetches a task from peers only. A segment's bytes are counted towards `file`.
     pub(super) async fn fetch_for(
         self: &Arc<Self>,
         task: TaskId,

@@ -1,10 +1,11 @@
-//! Files whose sources do not say how long they are: one member reads such a file and cuts it into segments as it comes. Each
-//! segment is a task with a length, which the others get from the swarm.
+//! Files of unknown length. One member reads such a file and splits it into segments as it arrives.
+//! Each segment is a task with a known length, which other members fetch from the swarm.
 //!
-//! [`source`] is the member that reads. Not here: which files may be shared (`proxy::file`).
+//! [`source`] implements the reading member. `proxy::file` decides which files may be shared.
 //!
-//! Where a segment begins says how long it is, so that it does not matter who has cut the file. The last one is shorter. So that
-//! there is always a shorter one, each ends with a byte that is not the file's.
+//! A segment's offset determines its length, so every member splits a file alike. Only the last
+//! segment is shorter. To guarantee that a shorter one exists, each segment ends with one padding
+//! byte.
 
 mod source;
 
@@ -30,30 +31,31 @@ use super::account::Inflow;
 use super::flight::{BlobStream, Flights};
 use super::{PullError, origins};
 
-/// Segments that begin before the first number have the second as their length: short ones at first, so that clients get
-/// their first bytes soon, longer ones later, so that a large file has no more than some thousand. Members of all releases cut
-/// alike: other numbers need another [`CONTEXT`].
+/// Pairs of a limit and the length of the segments that begin below it. Early segments are short,
+/// so that clients get their first bytes soon. Later ones are longer, so that a large file has only
+/// a few thousand. All releases must split alike, so new values need a new [`CONTEXT`].
 const LENGTHS: [(u64, u64); 3] = [(MIB, MIB / 4), (8 * MIB, MIB), (1024 * MIB, 2 * MIB)];
 const LENGTH_MAX: u64 = 4 * MIB;
 const MIB: u64 = 1 << 20;
 
-/// Separates the names of segments from every other use of the hash, and those that were cut otherwise.
+/// Separates segment ids from every other use of the hash, and from segments of different lengths.
 const CONTEXT: &str = "darter: a segment of a file of unknown length";
 
-/// Segments that come at a time for one client.
+/// Segments fetched concurrently for one client.
 const SEGMENTS_AT_ONCE: usize = 3;
 
-/// After this number of failures of other members to give a segment, this node waits for its turn to read the source.
+/// Failed attempts to fetch a segment from peers before this node waits for its turn to read the
+/// source.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// Readings of the source that may fail after a client has been given the beginning.
+/// Reads of the source that may fail after a client has received the first bytes.
 const FAILURES_MAX: u32 = 4;
 
-/// Chunks of the store that are read ahead of a client.
+/// Chunks that are read from the store ahead of a client.
 const CHUNKS_AHEAD: usize = 4;
 
 impl Flights {
-    /// Opens a file whose source does not say how long it is. `name` stands for the version that `origin` names.
+    /// Opens a file of unknown length. `name` identifies the version that `origin` refers to.
     pub fn open_unmeasured(self: &Arc<Self>, name: TaskId, origin: BlobOrigin) -> BlobStream {
         let (client, mut given) = mpsc::channel(CHUNKS_AHEAD);
         let file = File {
@@ -67,7 +69,7 @@ impl Flights {
     }
 }
 
-/// How long the segment is that begins there, unless it is the last.
+/// Returns the length of the segment at `offset`, unless it is the last.
 fn segment_length(offset: u64) -> u64 {
     LENGTHS
         .iter()
@@ -75,7 +77,7 @@ fn segment_length(offset: u64) -> u64 {
         .map_or(LENGTH_MAX, |(_, length)| *length)
 }
 
-/// A file that a client wants.
+/// A file that a client has requested.
 #[derive(Clone)]
 struct File {
     flights: Arc<Flights>,
@@ -85,7 +87,7 @@ struct File {
 }
 
 impl File {
-    /// Gives a client the whole file, and says what became of it.
+    /// Streams the whole file to a client and reports the outcome.
     async fn deliver(self, client: &mpsc::Sender<Result<Bytes, PullError>>) {
         let (flights, began) = (&self.flights, Instant::now());
         let delivery = Arc::new(Delivery::new(self.clone()));
@@ -103,12 +105,12 @@ impl File {
             .close(name.clone(), length, began.elapsed(), None);
         flights.tell_of_file(&self.name, name, &statement, &outcome);
         if let Err(error) = outcome {
-            // A client that has gone does not care.
+            // The client may be gone.
             let _ = client.send(Err(error)).await;
         }
     }
 
-    /// The name of the segment that begins there.
+    /// Returns the id of the segment at `offset`.
     fn segment(&self, offset: u64) -> TaskId {
         let mut name = blake3::Hasher::new_derive_key(CONTEXT);
         name.update(self.name.to_string().as_bytes())
@@ -116,7 +118,7 @@ impl File {
         TaskId::file(*name.finalize().as_bytes())
     }
 
-    /// The length of a segment, once this node or another member has it.
+    /// Returns the length of a segment if this node or another member has it.
     async fn length(&self, offset: u64) -> Option<u64> {
         let (segment, context) = (self.segment(offset), &self.flights.context);
         if let Some(blob) = self.flights.whole(&segment) {
@@ -132,13 +134,13 @@ impl File {
     }
 }
 
-/// What one client is given.
+/// The delivery of a file to one client.
 struct Delivery {
     file: File,
-    /// What this node reads, for as long as the client is here.
+    /// This node's read of the source, kept alive while the client is connected.
     source: Mutex<Option<Arc<Source>>>,
     failures: AtomicU32,
-    /// Where the first segment begins that the client has not been given.
+    /// The offset of the first segment that the client has not received.
     needed: AtomicU64,
     patience: Duration,
 }
@@ -150,12 +152,12 @@ impl Delivery {
             source: Mutex::default(),
             failures: AtomicU32::new(0),
             needed: AtomicU64::new(0),
-            // Not the same for all, or all would read the source at once.
+            // Jitter keeps all members from reading the source at once.
             patience: times::WORK_MAX.mul_f64(1.0 + rand::rng().random::<f64>()),
         }
     }
 
-    /// Gives the client one segment after the other. Returns the file's length.
+    /// Sends the segments to the client in order. Returns the file's length.
     async fn run(
         self: Arc<Self>,
         client: &mpsc::Sender<Result<Bytes, PullError>>,
@@ -173,7 +175,8 @@ impl Delivery {
                         reason: "members cut the file differently".to_owned(),
                     });
                 }
-                // It goes on while the client reads nothing, since others may wait for what it holds.
+                // Spawned so that it continues while the client is not reading. Other jobs may be
+                // waiting for resources that it holds.
                 let loops = this.file.flights.loops.clone();
                 let segment = AbortOnDropHandle::new(
                     loops.spawn(async move { this.get(offset, length).await }),
@@ -191,7 +194,7 @@ impl Delivery {
             let end = segment.geometry().length() - 1;
             let mut bytes = segment.reader(0..end);
             while let Some(bytes) = bytes.next().await? {
-                // The delivery is dropped when its client has gone.
+                // The delivery is dropped when its client is gone.
                 let _ = client.send(Ok(bytes)).await;
             }
             given += end;
@@ -203,7 +206,7 @@ impl Delivery {
         Ok(given)
     }
 
-    /// Waits until this node or another member has the segment that begins there, and returns its length.
+    /// Waits until this node or another member has the segment at `offset`, and returns its length.
     async fn find(&self, offset: u64) -> Result<u64, PullError> {
         let since = Instant::now();
         loop {
@@ -216,7 +219,7 @@ impl Delivery {
             let Some(claim) = self.turn(since).await else {
                 continue;
             };
-            // Who read the source may have come to its end since.
+            // The previous reader of the source may have finished in the meantime.
             if let Some(length) = self.file.length(offset).await {
                 return Ok(length);
             }
@@ -224,7 +227,7 @@ impl Delivery {
         }
     }
 
-    /// Gets a segment here that a member has, or has had.
+    /// Fetches a segment that a member has or once had.
     async fn get(&self, offset: u64, length: u64) -> Result<Arc<Blob>, PullError> {
         let (segment, since, flights) = (
             self.file.segment(offset),
@@ -234,7 +237,7 @@ impl Delivery {
         let mut attempts = 0;
         loop {
             if let Some(blob) = flights.whole(&segment) {
-                // What follows was decided by the length that was said.
+                // The offsets of later segments depend on the announced length.
                 let same = blob.geometry().length() == length;
                 return same
                     .then_some(blob)
@@ -246,14 +249,14 @@ impl Delivery {
                     .fetch_for(segment, length, Some(self.file.inflow.clone()))
                     .await
                 {
-                    // A client that has been given nothing can have the source's own answer.
+                    // A client that has received nothing yet can be passed through to the source.
                     Err(error) if offset == 0 => return Err(error),
                     Err(_) => sleep(times::PAUSE).await,
                     Ok(_) => {}
                 }
                 continue;
             }
-            // Where it is not this node's turn, another's may have brought the segment.
+            // If another member has the turn, it may have stored the segment by the next attempt.
             attempts = ATTEMPTS_MAX - 1;
             if !self.wait_for_source(offset).await?
                 && let Some(claim) = self.turn(since).await
@@ -263,7 +266,8 @@ impl Delivery {
         }
     }
 
-    /// Waits until this node has read a segment from the source; `false` if it is not to do so.
+    /// Waits until this node has read a segment from the source. Returns `false` if it is not going
+    /// to.
     async fn wait_for_source(&self, offset: u64) -> Result<bool, PullError> {
         let source = {
             let mut present = lock(&self.source);
@@ -277,14 +281,14 @@ impl Delivery {
         };
         let came = source.wait_for(offset).await;
         let Err(error) = came else { return came };
-        // Several segments are waited for at once: one failure is one.
+        // Several segments wait at once, so count each failure only once.
         let is_new = lock(&self.source)
             .take_if(|present| Arc::ptr_eq(present, &source))
             .is_some();
         let before = self
             .failures
             .fetch_add(u32::from(is_new), Ordering::Relaxed);
-        // A client that has been given nothing can have the source's own answer.
+        // A client that has received nothing yet can be passed through to the source.
         if self.needed.load(Ordering::Relaxed) == 0 || before >= FAILURES_MAX {
             return Err(error);
         }
@@ -292,7 +296,7 @@ impl Delivery {
         Ok(false)
     }
 
-    /// The right to read the source, if it is this node's turn; waits a little if not.
+    /// Returns the claim to read the source if it is this node's turn. Otherwise sleeps briefly.
     async fn turn(&self, since: Instant) -> Option<Claim> {
         if since.elapsed() >= self.patience {
             return Some(Claim::without_home(&self.file));
@@ -326,7 +330,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Whoever cuts a file comes to the same segments, and only the last can be shorter than its place says.
+        /// Every member computes the same segments, and only the last is shorter than its offset
+        /// implies.
         #[test]
         fn segments_say_where_the_next_begins_and_which_is_the_last(length in 0..64 * MIB) {
             let (mut offset, mut count) = (0, 0);

@@ -1,8 +1,10 @@
-//! The loop of one pull: it tells a [`Pull`] what happens, starts what that asks for, and sleeps until something is due.
+//! The loop of one pull. It feeds events to a [`Pull`], starts the resulting actions, and sleeps
+//! until the next deadline.
 //!
-//! `exchange` is what it has to do with peers, in `sessions` and on `turns`, `registry` with the registry, `readers` with its clients;
-//! `homes` is which members it deals with, and whether they answer; `verdict` is when it is over; `farewell` is what the loop says of itself: to the cluster
-//! while it runs, to clients and the home when it ends.
+//! `exchange`, `sessions` and `turns` deal with peers, `registry` with the registry, and `readers`
+//! with clients. `homes` tracks which members to use and whether they respond. `verdict` decides
+//! when the pull is over. `farewell` reports progress to the cluster, and the outcome to clients
+//! and the home.
 
 mod exchange;
 mod farewell;
@@ -54,45 +56,45 @@ use super::place::{Place, Seat};
 use crate::gossip::Roster;
 use crate::peer::Turn;
 
-/// Events that are taken in before what follows from them is done.
+/// Events applied in one batch before the resulting actions start.
 const EVENTS_AT_ONCE: usize = 32;
 
-/// What happens to a pull.
+/// An input to a pull's loop.
 pub(super) enum Event {
-    /// A client has come, with an address and headers to fetch with.
+    /// A client has joined, with a URL and headers to fetch with.
     Client(Box<Asker>),
-    /// A peer began a session.
+    /// A peer opened a session.
     Session(Box<(NodeId, Offer, Sender, Receiver)>),
-    /// A session that this node began is open.
+    /// An outgoing session is open.
     Connected(Box<(NodeId, Offer, Sender, Receiver)>),
-    /// The peer wants no session.
+    /// The peer declined the session.
     Declined(NodeId),
-    /// A session could not be begun.
+    /// A session could not be opened.
     Unreachable(NodeId),
     Have(NodeId, Vec<PieceRange>),
-    /// A session has ended; the peer goes on giving pieces or not.
+    /// A session has ended. The flag is whether the peer keeps serving pieces.
     SessionEnded(NodeId, SessionId, bool),
-    /// A home has answered a call, which named this lease, or has failed.
+    /// A call to a home has succeeded or failed. The lease is the one named in the call.
     Replied(NodeId, Option<LeaseId>, Reply),
-    /// A neighbour offers a turn, and there is a place for what it brings or not.
+    /// A neighbour offers a turn. The download permit is present if one was free.
     Turn(NodeId, Box<Turn>, Option<Place>),
-    /// A neighbour offers no turn; without a reason it is busy.
+    /// A neighbour offers no turn. `None` means that it is busy.
     NoTurn(NodeId, Option<ErrorKind>),
     Piece(NodeId, PieceIndex),
     PieceFailed(NodeId, PieceIndex, Option<ErrorKind>),
     OriginPiece(RunId, PieceIndex),
     OriginProgress(RunId),
-    /// The registry has been asked for a run, and says nothing yet.
+    /// The registry has not yet responded to the request for a run.
     OriginWorks(RunId),
     OriginFailed(RunId, OriginFailure, OriginError),
     Uploaded(PieceIndex),
-    /// Somebody watches.
+    /// A request for a snapshot.
     Look(oneshot::Sender<Live>),
     Store(StoreError),
     Nothing,
 }
 
-/// The loop.
+/// The state of a pull's loop.
 pub(super) struct Driver {
     flights: Arc<Flights>,
     flight: Arc<Flight>,
@@ -103,11 +105,11 @@ pub(super) struct Driver {
     sessions: Sessions,
     turns: Turns,
     runs: BTreeMap<RunId, OpenRun>,
-    /// Where it waits for room for pieces.
+    /// This pull's entry in the queue for download permits.
     seat: Seat,
-    /// What this pull and others fetch from registries.
+    /// The open registry runs of this pull and of the others.
     fetching: Share,
-    /// What comes from those who owe an answer.
+    /// Packet counts of the members that owe a response.
     packets: Packets,
     origins: Origins,
     readers: Readers,
@@ -128,7 +130,7 @@ impl Driver {
         let begun_for = asker.as_ref().map(Asker::names);
         asker.into_iter().for_each(|asker| origins.offer(asker));
         let blob = &flight.blob;
-        // Without a home nobody is asked for anything but the registry.
+        // Without a home, the pull uses only the registry.
         let homes = if alone {
             Vec::new()
         } else {
@@ -181,7 +183,7 @@ impl Driver {
         &self.flights.context
     }
 
-    /// Runs until the blob is complete, has failed, nobody reads it, or the agent stops.
+    /// Runs until the blob is complete, the pull fails or has no reader, or the agent stops.
     pub(super) async fn run(mut self, stopping: CancellationToken) {
         let mut state = self.flight.blob.state();
         let mut roster = self.context().tracker.roster();
@@ -215,7 +217,7 @@ impl Driver {
                     self.turns.leave_lines();
                     self.reconsider_isolation();
                     self.renew_credentials();
-                    // A deadline that passed while something else was handled is not forgotten.
+                    // Catch deadlines that passed while other events were handled.
                     self.pull.task.handle_timeout(Instant::now());
                 }
                 () = self.fetching.changed() => {}
@@ -228,7 +230,7 @@ impl Driver {
         self.conclude(outcome).await;
     }
 
-    /// Takes an event in, with those that wait behind it: what the loop looks at after an event it looks at once for all.
+    /// Applies an event and those queued behind it, so that the loop's checks run once per batch.
     fn apply_all(&mut self, event: Event) -> Result<(), PullError> {
         self.apply(event)?;
         for _ in 1..EVENTS_AT_ONCE {
@@ -237,12 +239,11 @@ impl Driver {
             };
             self.apply(event)?;
         }
-        // Each has ended with its event.
+        // Finished jobs have already sent their events.
         while self.jobs.try_join_next().is_some() {}
         Ok(())
     }
 
-    /// Takes one event in.
     fn apply(&mut self, event: Event) -> Result<(), PullError> {
         let now = Instant::now();
         self.judge(&event);
@@ -267,7 +268,8 @@ impl Driver {
             Event::Connected(session) => {
                 let (peer, offer, sender, receiver) = *session;
                 if self.pull.handle_offered(peer, offer, now) {
-                    // What has arrived since the offer was written down was told to the sessions of that moment only.
+                    // Pieces that arrived after the offer was built were announced only to the
+                    // sessions open at the time.
                     let held = PieceRange::gather(self.pull.task.have().iter());
                     self.talk(peer, sender, receiver, SessionFrame::Have(held));
                 }
@@ -300,7 +302,7 @@ impl Driver {
                 self.origin_failed(run, failure, &error, now)?
             }
             Event::Uploaded(piece) => self.pull.task.handle_uploaded(piece, now),
-            // Who has gone does not look any more.
+            // The requester may be gone.
             Event::Look(answer) => drop(answer.send(self.look(None))),
             Event::Store(error) => return Err(execute::store_failed(&error)),
             Event::Nothing => {}
@@ -327,7 +329,7 @@ impl Driver {
         }
     }
 
-    /// Starts what the core asks for.
+    /// Starts the actions that the core requests.
     fn perform(&mut self) {
         while let Some(action) = self.pull.task.poll_action() {
             let tracker = self.context().tracker.clone();
@@ -366,7 +368,7 @@ impl Driver {
                 Action::Fetch { run, pieces } => self.fetch(run, pieces),
                 Action::ReadOn { run } => {
                     if let Some(open) = self.runs.get(&run) {
-                        // The core keeps no more credits open than the queue holds.
+                        // The core never has more credits outstanding than the queue holds.
                         let _ = open.credits.try_send(());
                     }
                 }
@@ -400,18 +402,18 @@ impl Driver {
         );
     }
 
-    /// Runs a job whose outcome is an event. The loop owns it: it ends with the loop.
+    /// Spawns a job that ends in an event. The job is aborted when the loop ends.
     fn spawn(&mut self, job: impl Future<Output = Event> + Send + 'static) -> AbortHandle {
         let flight = self.flight.clone();
         self.jobs.spawn(async move {
             let event = job.await;
-            // The loop has ended: nobody is interested.
+            // An error means that the loop has ended.
             let _ = flight.events.send(event).await;
         })
     }
 }
 
-/// Whether the members have changed; never, without peers.
+/// Resolves to `true` when the membership changes. Never resolves without peers.
 async fn changed(roster: &mut Option<watch::Receiver<Arc<Roster>>>) -> bool {
     if let Some(receiver) = roster
         && receiver.changed().await.is_ok()

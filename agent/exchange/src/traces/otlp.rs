@@ -18,44 +18,44 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Side, Span, Traces, WAITING_MAX};
 
-/// Spans in one request.
+/// Spans per request.
 const SPANS_MAX: usize = 512;
 
-/// How long spans wait for others.
+/// The batching interval.
 const GATHERING: Duration = Duration::from_secs(1);
 
-/// A collector that has not answered by then gets the next ones.
+/// The timeout of one request. The next batch is sent afterwards.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// What is read of its answer, of which nobody needs anything.
+/// The most that is read of a response body, which is ignored.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// How long the last ones may take when the agent stops.
+/// The timeout for the last spans when the agent stops.
 const LAST_MAX: Duration = Duration::from_secs(1);
 
-/// Who writes these spans.
+/// The node that produces the spans.
 #[derive(Clone, Debug)]
 pub struct Origin {
     /// The node's name.
     pub host: String,
-    /// Its cluster.
+    /// The name of its cluster.
     pub cluster: String,
-    /// What its process is called among members.
+    /// Its member id, which identifies the process.
     pub instance: String,
 }
 
-/// Where spans go.
+/// The exporter that sends spans to a collector.
 pub struct Collector {
     upstream: Arc<Upstream>,
     url: Uri,
     origin: Origin,
     spans: mpsc::Receiver<Span>,
-    /// Whether the last request was in vain.
+    /// Whether the last request failed.
     failing: bool,
 }
 
 impl Collector {
-    /// One that takes spans at `url`.
+    /// Creates a sink and an exporter for the collector at `url`.
     #[must_use]
     pub fn new(upstream: Arc<Upstream>, url: Uri, origin: Origin) -> (Traces, Self) {
         let (sender, spans) = mpsc::channel(WAITING_MAX);
@@ -71,7 +71,7 @@ impl Collector {
         )
     }
 
-    /// Sends what has come once a second until `stopping`, and then what is left.
+    /// Sends the queued spans once a second until `stopping`, and then the rest.
     pub fn run(mut self, stopping: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let rounds = async {
@@ -80,7 +80,7 @@ impl Collector {
                     self.send_all().await;
                 }
             };
-            // A collector that hangs does not keep the agent from its end.
+            // A hanging collector must not delay shutdown.
             let _: Option<Infallible> = stopping.run_until_cancelled(rounds).await;
             let _ = timeout(LAST_MAX, self.send_all()).await;
         })
@@ -98,7 +98,7 @@ impl Collector {
         }
     }
 
-    /// Spans that do not arrive are lost: the next ones are worth more.
+    /// Sends one batch. A failed batch is not retried, because newer spans matter more.
     async fn send(&mut self, spans: Vec<Span>) {
         let failed = match timeout(ANSWER_MAX, self.post(&spans)).await {
             Ok(Ok(())) => None,
@@ -131,7 +131,7 @@ impl Collector {
             .await
             .map_err(|error| chain(&error))?;
         let status = answer.status();
-        // Read to its end, so that the connection can be used again. A longer answer closes it.
+        // Drain the body so that the connection can be reused. A longer body closes it.
         let _ = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
             .collect()
             .await;
@@ -143,7 +143,7 @@ impl Collector {
     }
 }
 
-/// A request for traces in OTLP's JSON: ids in hexadecimal, numbers of 64 bits as text.
+/// Builds an OTLP export request in JSON, with ids in hexadecimal and 64-bit numbers as strings.
 pub(super) fn export(origin: &Origin, spans: &[Span]) -> Value {
     let resource = [
         ("service.name", "darter".into()),

@@ -1,4 +1,4 @@
-//! Takes the streams that peers open, and serves each in a task of its own.
+//! Accepts the streams that peers open, and serves each in its own tokio task.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -26,14 +26,15 @@ use crate::introductions::Introductions;
 use crate::pull::Flights;
 use crate::traces::{Side, Traces, Work};
 
-/// Streams that are served at a time; further ones wait in the transport. A stream costs some kilobytes, and the bytes
-/// of pieces are bounded by [`Uploads::slots`] and [`LINGERING_MAX`].
+/// Streams served at a time. Further streams wait in the transport. A stream costs a few kilobytes,
+/// and piece buffers are bounded by [`Uploads::slots`] and [`LINGERING_MAX`].
 const STREAMS_MAX: usize = 4096;
 
-/// A piece that the other side has not taken by then is given up, so that nobody can hold a slot.
+/// An upload is aborted after this long, so that no peer can hold a slot indefinitely.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Uploads to silent peers that go on beside those that have slots: with them they bound the bytes of pieces in memory.
+/// Uploads to silent peers that continue without a slot. Together with the slots, this bounds the
+/// piece bytes in memory.
 const LINGERING_MAX: usize = 4 * Tuning::DEFAULT.uploads;
 
 /// Serves a stream that began with [`Open::Images`].
@@ -54,30 +55,32 @@ pub struct Uploader {
     lingering: Semaphore,
 }
 
-/// Who is served and who waits. The lock is held for a look-up, never across an await.
+/// The active and waiting uploads. The lock is held only for look-ups, never across an await.
 #[derive(Default)]
 struct Desk {
     uploads: Uploads,
     requests: BTreeMap<Ticket, Request>,
 }
 
-/// Somebody who waits in line, was offered a turn, or is being served.
+/// A request that is queued, has been offered a turn, or is being served.
 struct Request {
     peer: NodeId,
     task: TaskId,
-    /// Tells that its turn has come.
+    /// Signals that the turn is available.
     offer: Option<oneshot::Sender<()>>,
-    /// When that was.
+    /// The time of the offer.
     offered: Option<Instant>,
     /// Signals that the upload may start.
     serve: Option<oneshot::Sender<()>>,
     served: Option<oneshot::Receiver<()>>,
-    /// Whether it has said which piece: then the turn is no longer that of the stream on which it was offered.
+    /// Whether the peer has named a piece. The turn then no longer belongs to the stream on which
+    /// it was offered.
     taken: bool,
 }
 
 impl Desk {
-    /// A peer wants a turn; tells when it has come. `None` is "busy".
+    /// Queues a request for a turn. The receiver fires when the turn is available. `None` means
+    /// busy.
     fn line_up(
         &mut self,
         peer: NodeId,
@@ -100,7 +103,8 @@ impl Desk {
         Some((ticket, offered))
     }
 
-    /// A peer uses a turn for a piece of at most so many bytes; tells when it is to be served. `None` if it is not its turn.
+    /// Uses a turn for a piece of at most `bytes`. The receiver fires when the upload may start.
+    /// Returns `None` if the peer does not hold this turn.
     fn take(
         &mut self,
         ticket: Ticket,
@@ -122,7 +126,7 @@ impl Desk {
         Some(served)
     }
 
-    /// A peer hears of its turn at this moment.
+    /// Records that the offer is being sent now.
     fn offered_now(&mut self, ticket: Ticket) {
         if let Some(request) = self.requests.get_mut(&ticket) {
             request.offered = Some(Instant::now());
@@ -135,7 +139,8 @@ impl Desk {
         self.go_on(steps);
     }
 
-    /// Tells those whom it concerns. One that went away meanwhile gives its turn up by itself.
+    /// Signals the requests that `steps` refer to. A request that was cancelled in the meantime
+    /// releases its own turn.
     fn go_on(&mut self, steps: Vec<Step>) {
         for step in steps {
             let (Step::Offer(ticket) | Step::Serve(ticket)) = step;
@@ -156,18 +161,18 @@ impl Desk {
     }
 }
 
-/// A place in line or a slot for one upload, given up when dropped.
+/// A queue entry or an upload slot, released on drop.
 struct Slot {
     uploader: Arc<Uploader>,
     ticket: Ticket,
-    /// Whether the peer has said which piece it wants.
+    /// Whether the peer has named its piece.
     taken: bool,
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
         self.uploader.desk(|desk| {
-            // Once the piece was named, the turn belongs to whoever serves it.
+            // Once the piece is named, the turn belongs to the stream that serves it.
             if desk
                 .requests
                 .get(&self.ticket)
@@ -180,7 +185,8 @@ impl Drop for Slot {
 }
 
 impl Uploader {
-    /// Serves what `store` holds and `flights` are getting, and passes tracker calls to `home`.
+    /// Creates an uploader for the blobs in `store` and the pulls in progress. Tracker calls go to
+    /// `home`.
     #[must_use]
     pub fn new(
         store: Arc<Store>,
@@ -208,7 +214,7 @@ impl Uploader {
         Arc::new(uploader)
     }
 
-    /// Serves until `stopping`, then lets uploads finish for as long as `drain`.
+    /// Serves until `stopping`, then gives uploads up to `drain` to finish.
     pub fn run(
         self: Arc<Self>,
         transport: Transport,
@@ -239,7 +245,7 @@ impl Uploader {
                     }
                 }
             }
-            // Sessions would stay open for as long as the other side likes: only uploads are waited for.
+            // Wait only for uploads, because a peer can keep a session open indefinitely.
             let done = async {
                 while self.desk(|desk| desk.uploads.active()) > 0
                     && streams.join_next().await.is_some()
@@ -285,7 +291,7 @@ impl Uploader {
                 let upload =
                     self.clone()
                         .piece(peer, task, piece, Ticket(ticket), stream, transport);
-                // A timeout drops the stream, which tells the other side.
+                // A timeout drops the stream, which notifies the peer.
                 tokio::time::timeout(UPLOAD_TIMEOUT, upload)
                     .await
                     .unwrap_or(Ok(()))
@@ -301,7 +307,7 @@ impl Uploader {
         else {
             return Ok(());
         };
-        // Nobody pulls it here: what is stored is offered, and nothing will be added.
+        // This node is not pulling the task, so the offer of the stored pieces is final.
         let ours = match self.store.find(&task) {
             Some(blob)
                 if matches!(
@@ -350,7 +356,7 @@ impl Uploader {
         let held = match self.store.find(&task) {
             Some(blob) => blob.piece(piece).await.map_err(|error| {
                 tracing::debug!(%task, %error, "a piece is not served");
-                // What cannot be read at this moment is not gone: the home would take it off its list.
+                // A temporary read error must not make the home drop this node as a holder.
                 if matches!(error, StoreError::Unreadable { .. }) {
                     PieceReply::Busy
                 } else {
@@ -368,18 +374,18 @@ impl Uploader {
         };
         let (length, way) = (bytes.len() as u32, stream.way());
         let since = Instant::now();
-        // The slot is held until the bytes have left, so that it is the link that uploads take turns on.
+        // Hold the slot until the bytes are delivered, so that uploads take turns on the link.
         let sending = async {
             stream
                 .send_last_with(&PieceReply::Piece { proof, length }, bytes)
                 .await?;
             stream.deliver().await?;
             self.limits.upload.count(u64::from(length));
-            // Before the slot goes to the next.
+            // Record this before the slot is released.
             self.gave(length, since.elapsed());
             Ok::<(), NetError>(())
         };
-        // A stream that is dropped tells the other side.
+        // Dropping the stream notifies the peer.
         let Some(sent) =
             hold_while_alive(slot, &self.lingering, || transport.received(peer), sending).await
         else {
@@ -399,7 +405,7 @@ impl Uploader {
         Ok(())
     }
 
-    /// Takes note of how fast a piece has left, which decides how many may leave at a time.
+    /// Records the speed of an upload, which determines the number of slots.
     fn gave(&self, bytes: u32, took: Duration) {
         let gets = self.flights.rate();
         let answer = self.desk(|desk| {
@@ -417,7 +423,7 @@ impl Uploader {
             .set(i64::try_from(slots).unwrap_or(i64::MAX));
     }
 
-    /// Offers a peer one turn after the other, for as long as it asks for them.
+    /// Offers turns to a peer, one at a time, for as long as it requests them.
     async fn line(
         self: Arc<Self>,
         peer: NodeId,
@@ -433,7 +439,8 @@ impl Uploader {
             forget_stale(&mut before);
             let slot = match self.line_up(peer, task, holds) {
                 Ok((slot, offered)) => {
-                    // Where the limit is reached the peer waits for a turn, and asks others meanwhile, rather than for a piece.
+                    // At the rate limit, delay the turn instead of the piece. The peer can then use
+                    // other members in the meantime.
                     let turn = async {
                         let granted = offered.await.is_ok();
                         self.limits.upload.clear().await;
@@ -451,7 +458,7 @@ impl Uploader {
                 }
                 Err(reply) => {
                     in_time(sender.send_last(&reply)).await?;
-                    // What was offered before stays good.
+                    // Earlier offers remain valid.
                     if let Some((_, offered)) = before.back() {
                         tokio::time::sleep_until(*offered + times::GONE).await;
                     }
@@ -465,12 +472,13 @@ impl Uploader {
             }))
             .await?;
             before.push_back((slot, Instant::now()));
-            // As many as usually leave at a time: who asks for more before it uses them loses the first.
+            // A peer may hold as many unused turns as there are slots by default. Beyond that it
+            // loses the oldest.
             if before.len() > Tuning::DEFAULT.uploads {
                 before.pop_front();
             }
             holds = loop {
-                // Nobody waits for one who does not say what it wants.
+                // Close the stream if the peer sends no further frame in time.
                 match tokio::time::timeout(times::GONE, receiver.receive()).await {
                     Ok(Ok(Some(LineFrame::Again { holds }))) => break holds,
                     Ok(Ok(Some(LineFrame::Pass))) => drop(before.pop_back()),
@@ -481,7 +489,7 @@ impl Uploader {
         }
     }
 
-    /// The piece to name on a turn.
+    /// Returns the piece to suggest with a turn.
     fn name(&self, ticket: Ticket, task: &TaskId) -> Option<PieceIndex> {
         self.flights.name_piece(task, || {
             let have = self.store.find(task)?.held();
@@ -489,7 +497,7 @@ impl Uploader {
         })
     }
 
-    /// Gives a peer a place in line, or the reason why it gets none.
+    /// Queues a peer for a turn, or returns the reply that rejects it.
     fn line_up(
         self: &Arc<Self>,
         peer: NodeId,
@@ -518,7 +526,8 @@ impl Uploader {
         ))
     }
 
-    /// Waits until what a peer takes on its turn is to be served, and tells it so; `None` if it was not its turn.
+    /// Waits until the upload for a turn may start, sending `Queued` in the meantime. Returns
+    /// `None` if the peer does not hold this turn.
     async fn slot(
         self: &Arc<Self>,
         whose: (NodeId, TaskId),
@@ -551,8 +560,9 @@ impl Uploader {
     }
 }
 
-/// Waits until it is a peer's turn, and tells it now and then that it waits still; `false` if it does not any more. The turns
-/// `before` are given up when their time is over. `sent` counts what goes to the peer.
+/// Waits for a peer's turn, sending `Queued` periodically. Returns `false` if the peer stops
+/// waiting. The turns in `before` are released as they expire. `sent` counts the traffic to the
+/// peer.
 async fn wait_in_line(
     turn: impl Future<Output = bool>,
     (sender, receiver): (&mut Sender, &mut Receiver),
@@ -564,11 +574,12 @@ async fn wait_in_line(
     loop {
         tokio::select! {
             granted = &mut turn => return Ok(granted),
-            // Who waits says nothing, but leaves.
+            // A waiting peer sends nothing, so any input means that it has left.
             _ = receiver.receive::<LineFrame>() => return Ok(false),
             () = tokio::time::sleep(times::PULSE) => {
                 forget_stale(before);
-                // Whatever goes to the peer shows that this node is alive: one word for all that it waits for.
+                // Any traffic to the peer shows that this node is alive, so one message covers all
+                // its requests.
                 if std::mem::replace(&mut count, sent()) < count {
                     since = Instant::now();
                 } else if since.elapsed() >= times::SIGN_OF_LIFE {
@@ -580,20 +591,21 @@ async fn wait_in_line(
     }
 }
 
-/// Gives up turns whose time is over.
+/// Releases expired turns.
 fn forget_stale(before: &mut VecDeque<(Slot, Instant)>) {
     before.retain(|(_, offered)| offered.elapsed() < times::GONE);
 }
 
-/// What a peer does not let in for as long as a turn is kept is not waited for: its turns are others'.
+/// Limits a send to the lifetime of a turn, so that a peer that does not read loses its turns.
 async fn in_time(said: impl Future<Output = Result<(), NetError>>) -> Result<(), NetError> {
     tokio::time::timeout(times::GONE, said)
         .await
         .unwrap_or(Err(NetError::Silent))
 }
 
-/// Carries an upload through, and gives its slot up as soon as the peer is silent; `None` if it is given up, as too many linger
-/// in that way. `received` counts what comes from the peer.
+/// Runs an upload to completion, but releases its slot as soon as the peer is silent. Returns
+/// `None` if the upload is aborted because too many linger without a slot. `received` counts the
+/// packets from the peer.
 async fn hold_while_alive<S, T>(
     slot: S,
     lingering: &Semaphore,
@@ -613,9 +625,10 @@ async fn hold_while_alive<S, T>(
         if packets != before {
             (before, heard) = (packets, Instant::now());
         } else if slot.is_some() && heard.elapsed() >= times::SILENCE {
-            // Two that die would else keep everybody else from what only this node has until their connections end.
+            // Otherwise two dead peers would block pieces that only this node has until their
+            // connections time out.
             slot = None;
-            // Its bytes are held on; where too many are, it is given up.
+            // The piece stays in memory, so abort if too many uploads linger.
             lingers = Some(lingering.try_acquire().ok()?);
         }
     }

@@ -1,4 +1,4 @@
-//! What this node's home tells other homes of its tasks, and what they answer.
+//! Exchanges task state between this node's home and other homes.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,11 +15,11 @@ use tokio::task::JoinSet;
 
 use crate::gossip::Roster;
 
-/// What is told at a time: all that one task has to tell, to a few that do not answer, for some tasks. What is beyond is told
-/// the next time.
+/// Messages in flight at a time. This covers all messages of several tasks to a few unresponsive
+/// homes. The rest is sent in the next round.
 const UNDER_WAY_MAX: usize = 64;
 
-/// The conversation with other homes.
+/// The calls to other homes.
 pub(super) struct Bridge {
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
@@ -35,7 +35,7 @@ impl Bridge {
         }
     }
 
-    /// Tells others what `home` has to tell them.
+    /// Sends the pending news of `home` to other homes.
     pub(super) fn tell(&mut self, home: &mut Home) {
         let roster = self.roster.borrow().clone();
         for (to, news) in home.poll_news(Instant::now(), |task| next_in_rank(&roster, task)) {
@@ -62,7 +62,7 @@ impl Bridge {
         }
     }
 
-    /// The next answer that has something in it.
+    /// Waits for the next non-empty reply.
     pub(super) async fn answered(bridge: Option<&mut Self>) -> (NodeId, HomeNews) {
         let Some(bridge) = bridge else {
             return std::future::pending().await;
@@ -76,7 +76,7 @@ impl Bridge {
     }
 }
 
-/// The others that may be home of a task, if anybody lacks those before them.
+/// Returns the other members that may become home of a task if those ranked above them are missing.
 fn next_in_rank(roster: &Roster, task: &TaskId) -> Vec<NodeId> {
     let mut order = rendezvous::order(
         task,

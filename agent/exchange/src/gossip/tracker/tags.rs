@@ -1,7 +1,8 @@
-//! What tags mean, asked of the members that keep it and told to them.
+//! Resolves tags at their homes, and keeps those homes up to date.
 //!
-//! A tag's home is found like a blob's. It is asked, and if it does not answer the registry is. The next in rank is told what the
-//! home is told, so that an outage of the registry after the home's death still finds it.
+//! A tag's home is chosen like a blob's. If it does not respond, the registry is asked. The next
+//! member in rank receives the same updates, so the tag still resolves if the home dies and the
+//! registry then goes down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,22 +16,23 @@ use tokio::time::{sleep, timeout};
 
 use super::GossipTracker;
 
-/// Who is told: the home, and who is home after it.
+/// Members that receive updates: the home and its successor.
 const TOLD: usize = 2;
 
-/// This node's side of the conversation.
+/// The client for the homes of tags.
 pub struct TagHomes {
     tracker: Arc<GossipTracker>,
 }
 
 impl TagHomes {
-    /// Asks whom `tracker` says is home.
+    /// Creates a client that finds homes through `tracker`.
     #[must_use]
     pub fn new(tracker: Arc<GossipTracker>) -> Self {
         Self { tracker }
     }
 
-    /// What a tag means and how old the answer is, which is less than `fresh`. None: ask the registry, and [`tell`](Self::tell).
+    /// Returns a tag's meaning and its age, which is below `fresh`. On `None`, ask the registry and
+    /// then call [`tell`](Self::tell).
     pub async fn ask(
         &self,
         tag: TagId,
@@ -51,7 +53,7 @@ impl TagHomes {
                     )
                     .await?
                 {
-                    // What is too old for this node is nobody's to call young.
+                    // This node applies its own age limit, whatever the home considers fresh.
                     Reply::Tag(TagAnswer::Means { meaning, age }) => {
                         return Some((meaning, age)).filter(|_| age < fresh);
                     }
@@ -65,14 +67,15 @@ impl TagHomes {
         timeout(times::GONE, conversation).await.ok().flatten()
     }
 
-    /// Tells those who keep it what has been learnt of a tag.
+    /// Sends news about a tag to its homes.
     pub async fn tell(&self, tag: TagId, news: TagNews) {
         let homes = self.tracker.homes(&tag.task()).into_iter().take(TOLD);
         join_all(homes.map(|home| self.call(home, Call::TellTag { tag, news }))).await;
     }
 
     async fn call(&self, home: NodeId, call: Call) -> Option<Reply> {
-        // Members answer in a millisecond. A frozen one must not cost every pull more than this.
+        // Members respond in a millisecond. A frozen one must not delay every pull by more than
+        // this.
         let answer = timeout(times::SILENCE, self.tracker.call(home, call)).await;
         let error = match answer {
             Ok(Ok(reply)) => return Some(reply),

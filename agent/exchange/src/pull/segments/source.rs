@@ -1,8 +1,9 @@
-//! The member that reads a file of unknown length from its source, for all.
+//! The member that reads a file of unknown length from its source on behalf of the cluster.
 //!
-//! It has the claim: a lease, at the home of the file's name, for a blob that nobody ever holds. It is renewed while the file
-//! comes, and given back at the end. A claim whose holder is silent for a second lapses. Then the next who lacks a segment reads
-//! the source from its beginning, and stores what is missing.
+//! This member holds the claim: a lease at the home of the file's id, for a blob that is never
+//! stored. The claim is renewed during the read and released at its end. It expires if its holder
+//! is silent for a second. The next member that lacks a segment then reads the source from the
+//! start and stores the missing segments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -26,45 +27,48 @@ use super::{File, segment_length};
 use crate::pull::PullError;
 use crate::pull::execute::READ_BYTES;
 
-/// Files that one node reads at a time. Clients that want more of them are left to their sources.
+/// Files that one node reads at a time. Requests for further files are passed through to their
+/// sources.
 const SOURCES_MAX: usize = 8;
 
-/// Segments that others may still be getting from the node that has read them.
+/// Recently read segments that peers may still be fetching from this node.
 const FRESH_MAX: usize = 32;
 
-/// The files that this node reads for itself and others.
+/// The files that this node is reading for itself and its peers.
 #[derive(Default)]
 pub(in crate::pull) struct Sources {
     reading: Mutex<BTreeMap<TaskId, Weak<Source>>>,
-    /// The segments that were stored last.
+    /// The most recently stored segments.
     fresh: Mutex<VecDeque<Fresh>>,
 }
 
 struct Fresh {
     segment: TaskId,
-    /// The home that knows that it is here.
+    /// The home with which the segment is registered.
     told: Option<NodeId>,
 }
 
-/// Segments that clients of this node have not been given yet, by where they begin: they are not evicted.
+/// Segments that this node's clients have not received yet, by offset. Holding them prevents
+/// eviction.
 type Held = Mutex<BTreeMap<u64, Arc<Blob>>>;
 
-/// One of them. It is read as long as one of its clients is here.
+/// The read of one file. It continues as long as one of its clients is connected.
 pub(super) struct Source {
-    /// All segments that begin before this are stored, from where it was begun on; or why no more will be.
+    /// The offset up to which segments are stored, counted from the start of this read, or the
+    /// error that ended it.
     stored: watch::Receiver<Result<u64, PullError>>,
     held: Arc<Held>,
     _reading: AbortOnDropHandle<()>,
 }
 
 impl Source {
-    /// Whether it is being read.
+    /// Returns whether the read is in progress.
     fn is_open(&self) -> bool {
-        // At its end there is no sender left.
+        // The sender is dropped when the read ends.
         self.stored.has_changed().is_ok() && self.stored.borrow().is_ok()
     }
 
-    /// Whether it is still to store the segment that begins there.
+    /// Returns whether this read has yet to store the segment at `offset`.
     fn is_to_store(&self, offset: u64) -> bool {
         self.is_open()
             && self
@@ -74,12 +78,13 @@ impl Source {
                 .is_ok_and(|stored| *stored <= offset)
     }
 
-    /// A client has been given everything before `offset`.
+    /// Releases the segments before `offset`, which a client has received.
     pub(super) fn given(&self, offset: u64) {
         lock(&self.held).retain(|at, _| *at >= offset);
     }
 
-    /// Waits until it has stored the segment that begins there; `false` if it is past that.
+    /// Waits until the segment at `offset` is stored. Returns `false` if the read is already past
+    /// it.
     pub(super) async fn wait_for(&self, offset: u64) -> Result<bool, PullError> {
         let mut stored = self.stored.clone();
         if *stored.borrow().as_ref().map_err(Clone::clone)? > offset {
@@ -105,7 +110,7 @@ impl Sources {
         });
     }
 
-    /// The source that is being read under this name.
+    /// Returns the read in progress for `name`.
     pub(super) fn find(&self, name: &TaskId) -> Option<Arc<Source>> {
         lock(&self.reading)
             .get(name)?
@@ -113,7 +118,8 @@ impl Sources {
             .filter(|source| source.is_open())
     }
 
-    /// Reads a file, to store it from `offset` on, unless that is being done: two clients may have come to it at once.
+    /// Starts a read that stores a file from `offset`. Reuses a suitable read, because two clients
+    /// may get here at once.
     pub(super) fn begin(&self, mut claim: Claim, offset: u64) -> Result<Arc<Source>, PullError> {
         let name = claim.file.name;
         let mut reading = lock(&self.reading);
@@ -123,7 +129,7 @@ impl Sources {
             claim.leave();
             return Ok(present);
         }
-        // A client that has been given the beginning cannot be left to the source.
+        // A client that has received the first bytes cannot be passed through to the source.
         if offset == 0 && reading.len() >= SOURCES_MAX {
             return Err(PullError::Unsuited {
                 reason: "too many files of unknown length are read".to_owned(),
@@ -151,19 +157,19 @@ impl Sources {
     }
 }
 
-/// The right to read a source, given back when dropped.
+/// The right to read a source, released on drop.
 pub(super) struct Claim {
     file: File,
-    /// Whether a home may count on this node.
+    /// Whether a home may consider this node the holder.
     is_held: bool,
-    /// Whether the source is read by it.
+    /// Whether a read uses this claim.
     is_used: bool,
 }
 
 impl Claim {
-    /// Asks for the right. A node that can ask nobody has it.
+    /// Requests the claim. A node without a home to ask always gets it.
     pub(super) async fn ask(file: &File) -> Option<Self> {
-        // If the question is given up half-way, the home may have granted it.
+        // The home may grant the claim even if this future is cancelled.
         let mut claim = Self {
             file: file.clone(),
             is_held: true,
@@ -173,7 +179,7 @@ impl Claim {
         claim.is_held.then_some(claim)
     }
 
-    /// A node that has waited for too long reads without a home's consent.
+    /// Creates a claim without a home's consent, for a node that has waited too long.
     pub(super) fn without_home(file: &File) -> Self {
         Self {
             file: file.clone(),
@@ -182,7 +188,7 @@ impl Claim {
         }
     }
 
-    /// Leaves the right to who has it already at this node.
+    /// Drops the claim without releasing it, because another read on this node holds it.
     fn leave(mut self) {
         self.is_held = false;
     }
@@ -207,7 +213,8 @@ impl Claim {
             .is_ok_and(|answer| !answer.leases.is_empty())
     }
 
-    /// Keeps it. Where another has it by now, both read on: that costs a copy, and no client waits.
+    /// Renews the claim. If another member has taken it, both keep reading. That costs one extra
+    /// copy, but no client waits.
     async fn renew(&self) -> Infallible {
         loop {
             sleep(times::SIGN_OF_LIFE).await;
@@ -219,7 +226,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        // To the home all claims of this node are one, and another client's reading may need it.
+        // The home sees one claim per node, and another client's read may still need it.
         if !self.is_held
             || !self.is_used && self.file.flights.sources.find(&self.file.name).is_some()
         {
@@ -231,7 +238,7 @@ impl Drop for Claim {
             let Some(home) = flights.context.tracker.homes(&task).first().copied() else {
                 return;
             };
-            // One that does not hear it notices that nobody renews the claim.
+            // If the call is lost, the home notices that the claim is no longer renewed.
             let _ = flights
                 .context
                 .tracker
@@ -260,7 +267,7 @@ impl File {
             let (at, length) = (offset, bytes.len() as u64);
             let is_last = length < segment_length(at);
             if is_last && at < from {
-                // Others have had more of it.
+                // The file is shorter than it was for other members.
                 return Err(OriginError::Changed.into());
             }
             offset += length - 1;
@@ -275,20 +282,20 @@ impl File {
                     self.keep(at, &bytes, held).await?
                 };
                 lock(held).insert(at, blob);
-                // The last segment may have no byte of the file.
+                // The last segment may contain only the padding byte.
                 drop(stored.send_replace(Ok(offset.max(at + 1))));
                 Ok(())
             };
             if is_last {
                 return keep.await;
             }
-            // While one is stored the next comes.
+            // Read the next segment while this one is stored.
             let ((), next) = tokio::try_join!(keep, self.cut(&mut body, offset))?;
             bytes = next;
         }
     }
 
-    /// The next segment of what the source sends, which begins there.
+    /// Reads the segment at `offset` from `body`.
     async fn cut(&self, body: &mut RangeBody, offset: u64) -> Result<Bytes, PullError> {
         let (inflow, room) = (&self.inflow, segment_length(offset) as usize - 1);
         let mut bytes = BytesMut::new();
@@ -305,8 +312,8 @@ impl File {
         Ok(bytes.freeze())
     }
 
-    /// Finds what is here of a segment that was read, and compares it: a source may have made another file meanwhile, and call it the
-    /// same version.
+    /// Returns the stored copy of a segment, if any, after comparing it with `bytes`. A source may
+    /// serve different content under the same version.
     async fn compare(&self, offset: u64, bytes: &Bytes) -> Result<Option<Arc<Blob>>, PullError> {
         let Some(blob) = self.flights.whole(&self.segment(offset)) else {
             return Ok(None);
@@ -323,13 +330,13 @@ impl File {
         }
     }
 
-    /// Stores a segment, vouches for it, and makes it known.
+    /// Signs and stores a segment, and registers it with its home.
     async fn keep(&self, offset: u64, bytes: &Bytes, held: &Held) -> Result<Arc<Blob>, PullError> {
         let (task, flights) = (self.segment(offset), &self.flights);
         let cut = flights.geometry(&task, bytes.len() as u64)?;
         let blob = loop {
             match flights.create(task, cut).await {
-                // Room comes when clients have been given what is held for them.
+                // Space frees up as clients receive the segments held for them.
                 Err(PullError::Full { .. }) if !lock(held).is_empty() => sleep(times::PULSE).await,
                 created => break created?,
             }
@@ -344,7 +351,7 @@ impl File {
             blob.write(piece, &proof, part, PieceOrigin::Registry)
                 .await?;
         }
-        // It fails only if the blob is gone.
+        // This fails only if the blob is gone.
         let _ = blob
             .state()
             .wait_for(|progress| progress.outcome != Outcome::Incomplete)
@@ -354,7 +361,7 @@ impl File {
         Ok(blob)
     }
 
-    /// Tells the homes of the last segments that they are here, and again where another has become the home.
+    /// Registers the latest segments with their homes, and again whenever a home changes.
     async fn tell_homes(&self) {
         let (flights, mut told) = (&self.flights, Vec::new());
         let fresh: Vec<_> = lock(&flights.sources.fresh)
@@ -384,7 +391,8 @@ impl File {
     }
 }
 
-/// A segment's pieces; none past its end, where another segment is under the same name.
+/// Splits a segment into pieces. Stops at the end of `bytes` if the layout is that of a longer
+/// segment with the same id.
 fn pieces(geometry: Geometry, bytes: &Bytes) -> impl Iterator<Item = (PieceIndex, Bytes)> {
     (0..geometry.pieces())
         .map(PieceIndex)

@@ -1,4 +1,4 @@
-//! What a pull has to do with peers: sessions, turns, pieces.
+//! A pull's exchanges with peers: sessions, turns and pieces.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use crate::pull::execute;
 use crate::pull::place::Place;
 
 impl Driver {
-    /// Begins to speak and listen in a session.
+    /// Starts sending and receiving on a session.
     pub(super) fn talk(
         &mut self,
         peer: NodeId,
@@ -68,14 +68,14 @@ impl Driver {
         self.turns.ask(peer, job);
     }
 
-    /// There is room for one more piece: somebody is asked for it, or it is left to the next pull.
+    /// Uses a free download permit to request a piece, or passes it on to the next pull.
     pub(super) fn room(&mut self) {
         if !self.pull.task.handle_room(Instant::now()) {
             self.seat.pass_on();
         }
     }
 
-    /// A neighbour offers a turn: it is used at once, or left to others.
+    /// Uses a neighbour's turn at once, or declines it.
     pub(super) fn turn(&mut self, peer: NodeId, turn: Turn, place: Option<Place>) {
         self.turns.answered(peer);
         self.perform();
@@ -109,14 +109,14 @@ impl Driver {
         self.turns.take(peer, piece, job);
     }
 
-    /// Leaves a turn to others, and keeps its line for the next.
+    /// Declines a turn and keeps its stream for the next one.
     fn pass(&mut self, peer: NodeId, line: Line, now: Instant) {
         if let Some(line) = line.pass() {
             self.turns.keep(peer, line, now);
         }
     }
 
-    /// Tells the home that a peer has failed.
+    /// Reports a peer's failure to the home.
     pub(super) fn blame(&mut self, home: NodeId, request: ClientErrorRequest) {
         let tracker = self.context().tracker.clone();
         self.spawn(async move {

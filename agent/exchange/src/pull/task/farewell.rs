@@ -1,4 +1,4 @@
-//! What a pull says of itself: how far it is, to the whole cluster; how it ended, to its clients and its home.
+//! A pull's reports: its progress to the cluster, and its outcome to its clients and its home.
 
 use darter_store::Outcome;
 use darter_swarm::pull::Progress;
@@ -15,10 +15,10 @@ use crate::pull::account::{Reason, Received};
 use crate::pull::live::Live;
 
 impl Driver {
-    /// Tells the cluster what is held here, if the home has nominated this node for it.
+    /// Announces this node's progress to the cluster, if the home has nominated it to do so.
     pub(super) fn announce(&mut self) {
         if self.flight.is_segment {
-            // A large file has thousands.
+            // A large file has thousands of segments.
             return;
         }
         let whole = self.flight.blob.state().borrow().outcome == Outcome::Complete;
@@ -38,7 +38,8 @@ impl Driver {
         }
     }
 
-    /// Tells the home that everything is here, and who vouched for other bytes if the blob had failed its digest before.
+    /// Reports completion to the home. If the blob failed verification earlier, also reports the
+    /// members that signed the wrong bytes.
     fn tell_complete(&self) -> impl Future<Output = ()> + Send + 'static {
         let (task, geometry) = (*self.flight.blob.task(), *self.flight.blob.geometry());
         let tracker = self.context().tracker.clone();
@@ -57,7 +58,8 @@ impl Driver {
                 };
                 tracker.report_piece(home, request).await.map(|_| home)
             } else {
-                // Fetched from the registry alone: the home does not know this node yet. An isolated node tries as well.
+                // The pull used only the registry, so the home does not know this node yet. An
+                // isolated node also tries to register.
                 let Some(home) = tracker.homes_if_reached(&task).first().copied() else {
                     return;
                 };
@@ -91,10 +93,10 @@ impl Driver {
         }
     }
 
-    /// Says in the log what came from where.
+    /// Logs the pull's summary and adds it to the history.
     fn state(&mut self, outcome: &Result<(), PullError>) {
         if self.flight.is_segment {
-            // It is counted in what is said of the file.
+            // The file's summary includes this segment.
             return;
         }
         let others = self
@@ -121,7 +123,7 @@ impl Driver {
             .note(ended, Some(self.look(outcome.as_ref().err())));
     }
 
-    /// The image or file, for people.
+    /// Returns the readable name of the image or file.
     fn name(&self) -> String {
         let named = self
             .flight
@@ -140,7 +142,7 @@ impl Driver {
             .unwrap_or_else(|| self.standing.what())
     }
 
-    /// How it is, or why it has ended early.
+    /// Returns a snapshot of the pull, with the `error` that ended it, if any.
     pub(super) fn look(&self, error: Option<&PullError>) -> Live {
         let (blob, trail) = (&self.flight.blob, &self.flight.trail);
         let Received {
@@ -167,11 +169,11 @@ impl Driver {
         }
     }
 
-    /// Ends the pull: clients are told, the home is told, a poisoned blob is thrown away.
+    /// Ends the pull. Notifies the clients and the home, and discards a poisoned blob.
     pub(super) async fn conclude(mut self, outcome: Result<(), PullError>) {
         let task = *self.flight.blob.task();
         self.context().metrics.active_tasks.dec();
-        // What it was told of it uses no more.
+        // Hand any unused permit to the next pull.
         self.seat.leave();
         self.seat.pass_on();
         self.state(&outcome);
@@ -190,13 +192,13 @@ impl Driver {
         } else if let Some(home) = self.pull.task.home() {
             let tracker = self.context().tracker.clone();
             last_words.spawn(async move {
-                // A home that cannot be told finds out by what it names this node for.
+                // If the call fails, the home finds out when it refers a member to this node.
                 let _ = tracker
                     .service_down(home, ServiceDownRequest { task })
                     .await;
             });
         }
-        // A refusal is worth nothing to a later client of the same pull, so the pull is closed to newcomers first.
+        // A rejection does not apply to later clients, so close the pull to them first.
         self.events.close();
         if let Err(error) = outcome {
             self.failed.send_replace(Some(error));
@@ -209,7 +211,7 @@ impl Driver {
             self.sessions.close().await;
             while last_words.join_next().await.is_some() {}
         };
-        // Who does not listen by then finds out by asking.
+        // Peers that miss these messages find out with their next request.
         let _ = tokio::time::timeout(times::PAUSE, farewell).await;
         self.jobs.shutdown().await;
     }

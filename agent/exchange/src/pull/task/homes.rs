@@ -1,4 +1,4 @@
-//! Which homes a pull asks, and whether those who owe it an answer are alive.
+//! Chooses a pull's homes, and checks that members with outstanding responses are alive.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,8 @@ use super::{Driver, Event};
 use crate::pull::account::Reason;
 
 impl Driver {
-    /// Lets the core know who of those who owe an answer is alive: packets come from them, if only acknowledgements.
+    /// Reports to the core which members with outstanding responses are alive. Any packet counts,
+    /// even an acknowledgement.
     pub(super) fn feel_pulse(&mut self) {
         let Some(transport) = self.context().transport.clone() else {
             return;
@@ -22,7 +23,7 @@ impl Driver {
         );
     }
 
-    /// Goes on with the registry alone while this node isolates itself.
+    /// Switches the pull to the registry alone while this node is isolated.
     pub(super) fn reconsider_isolation(&mut self) {
         let isolated = self.context().tracker.is_isolated();
         if isolated != self.standing.isolated && !self.pull.is_alone() {
@@ -35,7 +36,7 @@ impl Driver {
         }
     }
 
-    /// Lets the node know whether others answer it.
+    /// Records whether a member responded, for isolation detection.
     pub(super) fn judge(&self, event: &Event) {
         let tracker = &self.context().tracker;
         match event {
@@ -51,7 +52,7 @@ impl Driver {
         }
     }
 
-    /// The registry that this pull would ask now.
+    /// Returns the registry that this pull would use now.
     pub(super) fn registry(&self) -> Option<RegistryTag> {
         let origin = self.origins.best()?;
         self.context()
@@ -61,7 +62,7 @@ impl Driver {
             .map(|origin| RegistryTag::of(&origin))
     }
 
-    /// Drops a pause that is about another registry than the one this pull uses.
+    /// Ignores a pause that applies to a different registry than this pull's.
     pub(super) fn drop_foreign_pause(&mut self, response: &mut PullPieceResponse) {
         if let PullPieceResponse::Wait {
             retry_after,
@@ -72,12 +73,12 @@ impl Driver {
             && pause.registry != registry
         {
             self.origins.is_other = true;
-            // Asked again as soon as may be, now that the home is told which one is meant.
+            // Retry as soon as possible. The next call names the registry.
             (*paused, *retry_after) = (Added::default(), Duration::ZERO);
         }
     }
 
-    /// Members have come or gone.
+    /// Updates the homes after a membership change.
     pub(super) fn reconsider_homes(&mut self) {
         let now = Instant::now();
         if self.standing.isolated {

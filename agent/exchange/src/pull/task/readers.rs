@@ -1,7 +1,8 @@
-//! What the clients of a pull wait for, and how much of the blob they want.
+//! Tracks the piece that each client waits for, and how much of the blob it wants.
 //!
-//! A runtime that unpacks a layer wants all of it. Snapshotters that mount a layer before it is here (stargz, SOCI, nydus) read a few
-//! bytes now and then, and would go without a layer rather than wait for it: they get the pieces that they read.
+//! A runtime that unpacks a layer wants all of it. Lazy snapshotters (stargz, SOCI, nydus) mount a
+//! layer before it is downloaded and read a few bytes at a time. They do not want to wait for the
+//! whole layer, so only the pieces that they read are fetched.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,12 +15,13 @@ use darter_tracker::{Bitmap, Geometry, PieceIndex, PieceRange};
 
 use super::Driver;
 
-/// Whoever reads to the end of a blob and begins further before it wants the whole: one that goes on after its response was cut, or
-/// one of several requests that fetch a layer side by side (containerd). Tables of contents stand at the end as well, and are
-/// shorter.
+/// A longer range that extends to the end of a blob counts as a request for the whole blob. It is
+/// either a resumed download or one of several parallel requests for a layer (containerd). Tables
+/// of contents are also at the end, but are shorter.
 const TAIL_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-/// The pieces that a client reads, and what it will read next most likely: after several one more. `None` is the whole blob.
+/// Returns the pieces that a client reads, or `None` for the whole blob. A read of several pieces
+/// gets one more as read-ahead.
 pub(in crate::pull) fn part(geometry: &Geometry, bytes: &Range<u64>) -> Option<PieceRange> {
     let to_the_end = bytes.end >= geometry.length();
     if to_the_end && (bytes.start == 0 || bytes.end - bytes.start > TAIL_BYTES_MAX) {
@@ -37,7 +39,7 @@ pub(in crate::pull) fn part(geometry: &Geometry, bytes: &Range<u64>) -> Option<P
     })
 }
 
-/// What is wanted if these parts are; `None` is everything.
+/// Returns the union of `parts`, or `None` for the whole blob.
 pub(super) fn together(
     pieces: u32,
     parts: impl IntoIterator<Item = Option<PieceRange>>,
@@ -53,11 +55,11 @@ pub(super) fn together(
 
 /// The clients of a pull.
 pub(super) struct Readers {
-    /// The piece that each waits for.
+    /// The piece that each reader waits for.
     at: BTreeMap<ReaderId, PieceIndex>,
-    /// The blob is fetched ahead of a client's asking.
+    /// Whether the blob is being prefetched.
     ahead: bool,
-    /// Since when there is none, and the blob is not fetched ahead.
+    /// The time since which the pull has had neither a reader nor a prefetch.
     gone_since: Option<Instant>,
 }
 
@@ -70,22 +72,22 @@ impl Readers {
         }
     }
 
-    /// A client has come, and takes its seat in a moment.
+    /// Restarts the idle timeout for a client that is about to register as a reader.
     pub(super) fn expect(&mut self, now: Instant) {
         self.gone_since = self.gone_since.map(|_| now);
     }
 
-    /// When the pull ends if no client comes before.
+    /// Returns the time at which the pull ends unless a client joins.
     pub(super) fn end(&self) -> Option<Instant> {
         self.gone_since.map(|since| since + times::TIMEOUT)
     }
 
-    /// Whether a client waits for one of these pieces.
+    /// Returns whether a client waits for one of these pieces.
     pub(super) fn await_any(&self, pieces: PieceRange) -> bool {
         self.at.values().any(|piece| pieces.contains(*piece))
     }
 
-    /// Those that read now; returns where the others were before.
+    /// Replaces the readers and returns the previous ones.
     fn change(
         &mut self,
         at: BTreeMap<ReaderId, PieceIndex>,
@@ -94,7 +96,7 @@ impl Readers {
     ) -> BTreeMap<ReaderId, PieceIndex> {
         let before = std::mem::replace(&mut self.at, at);
         let given_up = std::mem::replace(&mut self.ahead, ahead) && !ahead;
-        // The client of what was fetched ahead and is given up may be coming for it at this moment.
+        // The client of a cancelled prefetch may be about to request the blob.
         let since = if given_up {
             now.checked_sub(times::TIMEOUT - times::PAUSE)
                 .unwrap_or(now)
@@ -107,7 +109,7 @@ impl Readers {
 }
 
 impl Driver {
-    /// Lets the core know which clients wait for what.
+    /// Passes the current readers and their positions to the core.
     pub(super) fn seat_readers(&mut self) {
         let now = Instant::now();
         let reading = self.flight.reading();
@@ -129,7 +131,8 @@ impl Driver {
                 now,
             );
         } else if !self.readers.at.is_empty() && self.pull.task.wants_parts() {
-            // Who reads parts comes again for others. Who wants the whole comes again for the rest, which is fetched on for a while.
+            // A client that reads ranges will request different ones next. A client that wants the
+            // whole blob will return for the rest, so that fetch continues for a while.
             self.pull.task.handle_parts(Some(Bitmap::new(pieces)), now);
         }
         let reading = reading

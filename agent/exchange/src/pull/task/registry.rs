@@ -1,4 +1,4 @@
-//! The responses that a pull reads from the registry: with whose headers they are asked for, and what their failures mean.
+//! A pull's requests to the registry: the choice of headers, and the handling of failures.
 
 use std::time::{Instant, SystemTime};
 
@@ -14,14 +14,14 @@ use super::verdict::TROUBLES_MAX;
 use super::{Driver, PullError};
 use crate::pull::execute;
 
-/// Credits of one run that the loop may be ahead by; the core gives two.
+/// The capacity of a run's credit queue. The core issues two credits.
 const CREDITS_MAX: usize = 4;
 
 /// A response that is being read.
 pub(super) struct OpenRun {
     pub(super) credits: mpsc::Sender<()>,
     pub(super) job: AbortHandle,
-    /// Whose address and headers it was asked for with.
+    /// The URL and headers of the request.
     origin: BlobOrigin,
     pieces: PieceRange,
 }
@@ -29,7 +29,7 @@ pub(super) struct OpenRun {
 impl Driver {
     pub(super) fn fetch(&mut self, run: RunId, pieces: PieceRange) {
         let Some(origin) = self.origins.best().cloned() else {
-            // Nobody has lent credentials, or all of them were refused.
+            // No client has supplied credentials, or all were rejected.
             return self.pull.task.handle_origin_failed(
                 run,
                 OriginFailure::Refused,
@@ -76,10 +76,10 @@ impl Driver {
             match asked {
                 Some(asked) if asked.pieces == whole => return Err(PullError::NoRange),
                 Some(_) => {}
-                // It was given up before it failed.
+                // The run was cancelled before it failed.
                 None => return Ok(()),
             }
-            // A cache that does not have the blob yet, most likely: what it gives is the whole.
+            // Most likely a cache that does not have the blob yet and only serves it whole.
             self.pull
                 .task
                 .handle_origin_failed(run, OriginFailure::WholeOnly, now);
@@ -91,20 +91,21 @@ impl Driver {
             });
         }
         self.standing.troubles += match error {
-            // The registry is there but cannot serve: if it goes on like that, the client is to hear it.
+            // The registry is up but cannot serve. If that persists, the client should see it.
             OriginError::Busy {
                 answer: Some(_),
                 status: StatusCode::SERVICE_UNAVAILABLE,
                 retry_after,
             } if *retry_after <= times::STALE => 1,
-            // The whole cluster waits, and so does the client.
+            // The whole cluster waits, and the client waits too.
             OriginError::Busy { retry_after, .. } if *retry_after <= times::STALE => 0,
-            // A registry that wants to be left alone for longer says so to the client itself.
+            // For a longer backoff, the client should get the registry's own response.
             OriginError::Busy { .. } => TROUBLES_MAX,
             _ => 1,
         };
         if failure == OriginFailure::Refused {
-            // Another client's credentials may be good, be it one that has come since, or one that reads something else.
+            // Another client's credentials may work: those of a later client, or of one that reads
+            // another blob.
             let another = asked.is_none_or(|asked| self.origins.refused(&asked.origin));
             if another || self.origins.renew(&self.flights.admitted, now) {
                 failure = OriginFailure::Transient;
@@ -114,7 +115,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Goes on with the registry if it has let a client into the repository since it refused those of this pull.
+    /// Resumes fetching if the registry has authorized a client for the repository since it
+    /// rejected this pull's clients.
     pub(super) fn renew_credentials(&mut self) {
         let now = Instant::now();
         if self.pull.task.origin_refused() && self.origins.renew(&self.flights.admitted, now) {
@@ -122,7 +124,8 @@ impl Driver {
         }
     }
 
-    /// Says to the home what the core does not know: which registry is asked, and whether it will be for long.
+    /// Adds the facts that the core lacks to a request: the registry in use, and whether the
+    /// credentials expire soon.
     pub(super) fn complete(&self, request: &mut PullPieceRequest) {
         request.registry = Added(self.origins.is_other.then(|| self.registry()).flatten());
         if request.can_fetch && self.origins.end_soon(SystemTime::now()) {

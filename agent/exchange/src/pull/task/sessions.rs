@@ -1,4 +1,4 @@
-//! The sessions of a pull: what is said to its neighbours.
+//! The sending side of a pull's sessions with its neighbours.
 
 use std::collections::BTreeMap;
 
@@ -10,24 +10,25 @@ use tokio::task::JoinSet;
 
 use crate::pull::execute;
 
-/// Frames that wait to be sent to one neighbour. If there are more its session ends.
+/// Frames queued for one neighbour. Beyond this its session is closed.
 const NEWS_MAX: usize = 64;
 
-/// Names one session of a pull, so that the end of an old one is not taken for that of its successor.
+/// Identifies one session of a pull, so that the end of an old session is not mistaken for the end
+/// of its successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::pull) struct SessionId(u64);
 
-/// Those that are open.
+/// The open sessions.
 #[derive(Default)]
 pub(super) struct Sessions {
     open: BTreeMap<(NodeId, SessionId), mpsc::Sender<SessionFrame>>,
     next: u64,
-    /// What is being said; each ends by itself when its session is dropped.
+    /// The sending tasks. Each ends when its session is dropped.
     talks: JoinSet<()>,
 }
 
 impl Sessions {
-    /// Begins to talk to a neighbour.
+    /// Starts sending to a neighbour.
     pub(super) fn begin(&mut self, peer: NodeId, sender: Sender, first: SessionFrame) -> SessionId {
         let (news, queue) = mpsc::channel(NEWS_MAX);
         // The queue is new and empty.
@@ -47,21 +48,22 @@ impl Sessions {
         self.open.is_empty()
     }
 
-    /// Tells the neighbours that are `meant` which pieces are here. One that does not read its news is cut off rather than waited for.
+    /// Announces pieces to the neighbours that `meant` selects. A neighbour that does not read its
+    /// frames is disconnected.
     pub(super) fn tell(&mut self, pieces: &[PieceRange], meant: impl Fn(&NodeId) -> bool) {
         self.open.retain(|(peer, _), news| {
             !meant(peer) || news.try_send(SessionFrame::Have(pieces.to_vec())).is_ok()
         });
     }
 
-    /// Waits until nothing more is said to one of them; for ever while there is none.
+    /// Waits until a sending task ends. Never resolves while there is none.
     pub(super) async fn talked(&mut self) {
         if self.talks.join_next().await.is_none() {
             std::future::pending().await
         }
     }
 
-    /// Says goodbye to all once their queues are sent.
+    /// Closes all sessions after their queued frames are sent.
     pub(super) async fn close(&mut self) {
         self.open.clear();
         while self.talks.join_next().await.is_some() {}

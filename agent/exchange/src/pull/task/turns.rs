@@ -1,4 +1,4 @@
-//! The turns that a pull has asked its neighbours for, and the pieces that come on them.
+//! The turns that a pull has requested from its neighbours, and the pieces in transit.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -9,46 +9,47 @@ use tokio::task::AbortHandle;
 
 use crate::peer::Line;
 
-/// What neighbours owe this pull.
+/// This pull's outstanding requests to neighbours.
 #[derive(Default)]
 pub(super) struct Turns {
-    /// Turns that are waited for.
+    /// Pending requests for turns.
     asks: BTreeMap<NodeId, AbortHandle>,
-    /// Where turns were asked for, and will be again; since when nothing is waited for there.
+    /// Turn streams kept for reuse, with the time since which each is idle.
     lines: BTreeMap<NodeId, (Line, Instant)>,
-    /// Pieces that are on their way.
+    /// Pieces in transit.
     pieces: BTreeMap<(NodeId, PieceIndex), AbortHandle>,
 }
 
 impl Turns {
-    /// `job` waits for a turn at `peer`.
+    /// Records that `job` waits for a turn at `peer`.
     pub(super) fn ask(&mut self, peer: NodeId, job: AbortHandle) {
         self.asks.insert(peer, job);
     }
 
-    /// A turn has come, or will not.
+    /// Records that the request for a turn has succeeded or failed.
     pub(super) fn answered(&mut self, peer: NodeId) {
         self.asks.remove(&peer);
     }
 
-    /// No turn is wanted any more.
+    /// Cancels the request for a turn.
     pub(super) fn decline(&mut self, peer: NodeId) {
         if let Some(job) = self.asks.remove(&peer) {
             job.abort();
         }
     }
 
-    /// `job` gets a piece.
+    /// Records that `job` fetches a piece.
     pub(super) fn take(&mut self, peer: NodeId, piece: PieceIndex, job: AbortHandle) {
         self.pieces.insert((peer, piece), job);
     }
 
-    /// A piece has come.
+    /// Records that a piece has arrived.
     pub(super) fn came(&mut self, peer: NodeId, piece: PieceIndex) {
         self.pieces.remove(&(peer, piece));
     }
 
-    /// A piece has not come: the turn may be left, and others shall have it. But not those of other pieces.
+    /// Records that a piece has failed. Closes the turn stream to release any unused turn, unless
+    /// other pieces from `peer` are in transit.
     pub(super) fn failed(&mut self, peer: NodeId, piece: PieceIndex) {
         self.pieces.remove(&(peer, piece));
         if self
@@ -61,30 +62,30 @@ impl Turns {
         }
     }
 
-    /// A piece is not wanted any more.
+    /// Cancels the fetch of a piece.
     pub(super) fn cancel(&mut self, peer: NodeId, piece: PieceIndex) {
         if let Some(job) = self.pieces.remove(&(peer, piece)) {
             job.abort();
         }
     }
 
-    /// The line on which `peer` was asked before.
+    /// Takes the idle turn stream to `peer`, if there is one.
     pub(super) fn line(&mut self, peer: NodeId) -> Option<Line> {
         self.lines.remove(&peer).map(|(line, _)| line)
     }
 
-    /// Keeps a line for the next question.
+    /// Keeps a turn stream for the next request.
     pub(super) fn keep(&mut self, peer: NodeId, line: Line, now: Instant) {
         self.lines.insert(peer, (line, now));
     }
 
-    /// Gives up lines that nobody has used for a while. Their other ends keep them longer.
+    /// Closes turn streams that have been idle for a while. The peer's timeout is longer.
     pub(super) fn leave_lines(&mut self) {
         self.lines
             .retain(|_, (_, since)| since.elapsed() < times::PAUSE);
     }
 
-    /// Gives up what is on its way. Turns that were not used are others'.
+    /// Cancels the pieces in transit and releases unused turns.
     pub(super) fn close(&mut self) {
         self.pieces.values().for_each(AbortHandle::abort);
         self.lines.clear();

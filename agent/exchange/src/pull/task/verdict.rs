@@ -1,4 +1,4 @@
-//! When a pull is over, and how long its clients are let wait before that.
+//! Decides when a pull is over, and how long its clients wait until then.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,31 +10,32 @@ use tokio::sync::watch;
 use super::{Driver, PullError};
 use crate::pull::account::Reason;
 
-/// With the registry failing and no peer delivering for this long the clients are told.
+/// Clients get an error after this long without a piece from the registry or a peer.
 const STALLED_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Requests that the registry answers wrongly, or not at all, before a pull that has no byte yet, and nobody to get one
-/// from, leaves its clients to the registry: they get its own answer, before any headers of the agent's were sent.
+/// Failed registry requests after which a pull with no bytes and no neighbours passes its clients
+/// through. They then get the registry's own response, because the agent has sent no headers yet.
 pub(super) const TROUBLES_MAX: u32 = 3;
 
-/// How a pull gets on.
+/// The progress of a pull.
 pub(super) struct Standing {
-    /// The repository for which it was begun, and that with its registry; none until a client asks.
+    /// The repository that it was started for, without and with the registry. `None` until a client
+    /// joins.
     pub(super) begun_for: Option<[String; 2]>,
-    /// Why the registry is asked although others may have the blob.
+    /// The reason the registry is used although peers may have the blob.
     pub(super) reason: Option<Reason>,
-    /// This node isolates itself: nobody is asked, and whoever comes is welcome.
+    /// Whether this node is isolated. It then contacts no member, but accepts incoming sessions.
     pub(super) isolated: bool,
     pub(super) began: Instant,
-    /// The pieces that were held when it last got on, and when that was.
+    /// The piece count at the last progress, and the time of that progress.
     held: u32,
     held_since: Instant,
-    /// What had rotted on the disk when it began.
+    /// The store's count of corrupt pieces at the start of the pull.
     lost_before: Option<u64>,
-    /// Failures of the registry since the last piece, and the last one.
+    /// The number of registry failures since the last piece, and the last error.
     pub(super) troubles: u32,
     pub(super) last_trouble: String,
-    /// Since when the registry has wanted nothing but to be left alone.
+    /// The time since which the registry has only asked for backoff.
     pub(super) limited_since: Option<Instant>,
 }
 
@@ -54,7 +55,7 @@ impl Standing {
         }
     }
 
-    /// The repository, for people.
+    /// Returns the readable name of the repository.
     pub(super) fn what(&self) -> String {
         self.begun_for.as_ref().map_or_else(
             || "for no client yet".to_owned(),
@@ -62,12 +63,13 @@ impl Standing {
         )
     }
 
-    /// The registry is asked for this reason. Of several the last in their order is said.
+    /// Records a reason for using the registry. The highest-ordered reason is reported.
     pub(super) fn because(&mut self, reason: Reason) {
         self.reason = self.reason.max(Some(reason));
     }
 
-    /// Notes what is held. While the registry `works` on its answer, or nothing is to be done, it counts as getting on.
+    /// Records the piece count. Time also counts as progress while the registry `works` on its
+    /// response or the pull is `idle`.
     fn note(&mut self, held: u32, works: bool, idle: bool, now: Instant) {
         if held != self.held {
             (
@@ -81,7 +83,7 @@ impl Standing {
         }
     }
 
-    /// The clients are told that nobody gives the blob.
+    /// Returns the error for clients when no source delivers the blob.
     fn unavailable(&self) -> PullError {
         PullError::Unavailable {
             reason: self.last_trouble.clone(),
@@ -90,19 +92,19 @@ impl Standing {
 }
 
 impl Driver {
-    /// Whether the pull is over.
+    /// Returns the outcome if the pull is over.
     pub(super) fn outcome(
         &mut self,
         state: &mut watch::Receiver<Progress>,
     ) -> Option<Result<(), PullError>> {
         let now = Instant::now();
         let Progress { outcome, lost, .. } = *state.borrow_and_update();
-        // What rotted before this pull began is simply missing.
+        // Pieces that were corrupt before this pull started are simply missing.
         let lost = lost - *self.standing.lost_before.get_or_insert(lost);
         match outcome {
             Outcome::Poisoned => return Some(Err(PullError::Poisoned)),
             Outcome::Complete => {
-                // Everybody is told what is here before the loop ends.
+                // Announce the last pieces before the loop ends.
                 self.perform();
                 return Some(Ok(()));
             }
@@ -128,14 +130,15 @@ impl Driver {
         );
         self.standing.note(held, works, idle, now);
         let stalled = now.saturating_duration_since(self.standing.held_since);
-        // With every piece here it is only the digest of the whole that takes its time.
+        // All pieces are present, and only the digest of the whole blob is pending.
         if self.pull.task.is_complete() {
             return None;
         }
         let hopeless =
             held == 0 && self.sessions.is_empty() && !self.flight.given.load(Ordering::Acquire);
-        // Peers may deliver, and clients come with other credentials. Not all who wait can go on from where they are cut, so they wait
-        // longer where they have more to lose: as long as it has taken to get what they have.
+        // Peers may still deliver, and new clients may bring other credentials. Some clients cannot
+        // resume a download, so the wait grows with the work at stake: it is as long as the
+        // progress so far took.
         let took = self
             .standing
             .held_since
@@ -149,11 +152,12 @@ impl Driver {
                 PullError::Refused
             }));
         }
-        // Neighbours may have the blob even if the registry has trouble.
+        // Neighbours may have the blob even if the registry is failing.
         let troubled = held == 0
             && self.standing.troubles >= TROUBLES_MAX
             && (hopeless || stalled >= times::STALE);
-        // Who limits the rate for so long says it to the client itself, who waits longer if he has more to lose.
+        // After this much rate limiting, the client should get the registry's own response. The
+        // wait again grows with the work at stake.
         let patience = took.clamp(times::STALE * 2, STALLED_PATIENCE);
         let limited = self
             .standing
@@ -165,7 +169,7 @@ impl Driver {
         None
     }
 
-    /// When the loop is to go on if nothing happens before.
+    /// Returns the loop's next deadline.
     pub(super) fn wake(&mut self) -> Instant {
         let now = Instant::now();
         let own = [
