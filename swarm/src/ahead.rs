@@ -1,20 +1,27 @@
-//! Which layers are begun before their client asks for them, and when they are given up.
+//! Prefetching: decides which layers start before the client requests them, and when to cancel
+//! them.
 //!
-//! Before the layers at hand are done the next one shall be under way, so that no link is idle between two of them. A layer that
-//! is begun earlier takes the links from what is being read.
+//! The next layer should be under way before the current ones finish, so that no link idles in
+//! between. Starting it any earlier takes bandwidth from the layers being read.
 //!
-//! A client asks for a few layers at a time and in the manifest's order, leaving out those it holds: Docker from the first
-//! layer that it lacks to the last, since a layer counts only on top of those below it; containerd the same, less what is in its
-//! content store; CRI-O and skopeo whatever they lack. `docs/design/layers-ahead.md` has the sources. So
+//! A client requests a few layers at a time, in manifest order, and skips those it already has.
+//! Docker requests everything from the first missing layer onwards, since a layer is only valid on
+//! top of those below it. containerd does the same, but skips blobs in its content store. CRI-O and
+//! skopeo request only the missing layers. `docs/design/layers-ahead.md` lists the sources. The
+//! rules follow from this:
 //!
-//! - a layer before one that was asked for is never begun: it is held, or will be asked for anyway;
-//! - a client that has asked for [`EVIDENCE`] layers in a row lacks a stretch of the image: those after the last that it asked for
-//!   are begun one by one, each when less than [`LEFT_BYTES`] lack of those that it reads. One that lacks a single layer begins nothing;
-//! - they wait until each layer that the client reads has its first piece: what is not asked for yet shall not share the
-//!   registry's link with what a client waits for;
-//! - they are given up when the client passes them over, or has a request to spare for [`times::GONE`] and does not use it.
+//! - A layer that precedes a requested one is never prefetched. The client has it or will request
+//!   it anyway.
+//! - A client that has requested [`EVIDENCE`] consecutive layers lacks a stretch of the image. The
+//!   layers after its last request start one by one, each when less than [`LEFT_BYTES`] remain of
+//!   the layers in progress. A single missing layer triggers no prefetch.
+//! - Prefetching waits until every layer being read has its first piece. It must not compete for
+//!   the registry's link with data that a client is waiting for.
+//! - A prefetch is cancelled when the client skips the layer, or leaves a request slot unused for
+//!   [`times::GONE`].
 //!
-//! HEADs, manifests, configs and parts of blobs (lazy snapshotters read those) are no requests for a layer.
+//! HEAD requests, manifests, configs and partial reads (from lazy snapshotters) do not count as
+//! layer requests.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -23,73 +30,78 @@ use darter_tracker::TaskId;
 
 use crate::times;
 
-/// The next layer is begun when fewer bytes than this lack of those that are read or begun: what 1 Gb/s carry in the time that it
-/// takes until a new layer keeps all links busy. With 16 nodes and 8 layers at 100 Mb/s, 4 to 32 MiB make no difference.
+/// The next layer starts when fewer bytes than this remain of the layers in progress. A 1 Gb/s link
+/// carries this much while a new layer ramps up to keep all links busy. With 16 nodes and 8 layers
+/// at 100 Mb/s, values from 4 to 32 MiB perform the same.
 pub const LEFT_BYTES: u64 = 16 * 1024 * 1024;
 
-/// None is begun once those that the client has not asked for have this many bytes: with the last of them, what can be in vain.
+/// No layer starts once the unrequested layers total this many bytes. At most this much, plus the
+/// last layer, can be wasted.
 pub const AHEAD_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Nor once they are so many, for one client or for all together. An image of 40 layers of 1 MiB takes a quarter longer with three.
+/// Limit on prefetched layers, both per client and in total. With a limit of three, an image of 40
+/// layers of 1 MiB takes a quarter longer.
 pub const LAYERS_MAX: usize = 10;
 
-/// Layers in a row that a client has asked for before others are started for it: what docker and containerd ask for at once.
-/// One that lacks one or two layers of an image costs nothing.
+/// Consecutive layers that a client must request before prefetching starts. docker and containerd
+/// request this many at once. A client that lacks only one or two layers wastes nothing.
 pub const EVIDENCE: usize = 3;
 
-/// Manifests that are remembered, over all clients; at the bound the one longest unused is forgotten. One of a hundred layers
-/// is some 10 KiB.
+/// Manifests tracked across all clients. At the limit, the least recently used one is evicted. A
+/// manifest of a hundred layers takes about 10 KiB.
 const IMAGES_MAX: usize = 256;
 
-/// How long a manifest is remembered when nothing of it is asked for: as long as it authorizes.
+/// How long an unused manifest is tracked. This matches how long it authorizes its blobs.
 const IMAGE_IDLE: Duration = Duration::from_secs(60);
 
-/// Names one layer that was started.
+/// Identifies a prefetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AheadId(u64);
 
-/// Names one request of a client for a layer, until it is [done](Ahead::done).
+/// Identifies a client's request for a layer until it is [done](Ahead::done).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asked {
     image: u64,
     layer: usize,
 }
 
-/// One thing to do.
+/// An action for the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Move<T> {
-    /// Start a layer. Answer with [`Ahead::ended`] when it has ended by itself, or with [`Ahead::stopped`] after a `Stop`.
+    /// Start prefetching a layer. Call [`Ahead::ended`] if it ends on its own, or
+    /// [`Ahead::stopped`] after a `Stop`.
     Start {
-        /// Names the layer.
+        /// Identifies the prefetch.
         id: AheadId,
-        /// Its blob.
+        /// The layer's blob.
         task: TaskId,
-        /// The bytes of that.
+        /// The blob's length in bytes.
         length: u64,
-        /// How the client asked for its last layer.
+        /// The parameters of the client's latest layer request.
         how: T,
     },
-    /// It is asked for, or given up: its client no longer has it fetched ahead.
+    /// Stop prefetching a layer, because the client has requested it or it was cancelled.
     Stop {
-        /// Names the layer.
+        /// Identifies the prefetch.
         id: AheadId,
     },
 }
 
-/// What clients were given the manifests of, and what was started for them. A `C` says who a client is, a `T` how it asks for a layer.
+/// The manifests served to clients, and their prefetches. `C` identifies a client, and `T` holds
+/// the parameters of its layer requests.
 #[derive(Debug)]
 pub struct Ahead<C, T> {
-    /// The one used longest ago first.
+    /// Least recently used first.
     images: VecDeque<Image<C, T>>,
-    /// What was started for images that are forgotten.
+    /// Prefetches of evicted images.
     orphans: Vec<AheadId>,
     unread: u64,
     next: u64,
-    /// When to look how much is left.
+    /// When to check the remaining bytes again.
     look_at: Option<Instant>,
 }
 
-/// A manifest that one client was given.
+/// A manifest served to one client.
 #[derive(Debug)]
 struct Image<C, T> {
     id: u64,
@@ -97,7 +109,7 @@ struct Image<C, T> {
     layers: Vec<Layer>,
     how: Option<T>,
     used: Instant,
-    /// The most requests that the client had open at a time, and since when it has fewer.
+    /// The client's peak number of concurrent requests. `free_since` is when it dropped below that.
     peak: usize,
     free_since: Option<Instant>,
 }
@@ -107,34 +119,34 @@ struct Layer {
     task: TaskId,
     length: u64,
     asked: bool,
-    /// Requests that are being answered.
+    /// Requests in progress.
     open: usize,
-    /// The client has been given a piece of it.
+    /// Whether the client has received a piece of the layer.
     flows: bool,
-    /// Since when a later one has been asked for.
+    /// When a later layer was first requested.
     passed: Option<Instant>,
     started: Option<Started>,
-    /// It was told to stop and has not ended.
+    /// Whether a `Stop` was issued and the prefetch has not ended yet.
     stopping: bool,
-    /// Not to be started again before the client asks for something new.
+    /// Prevents a restart until the client requests a new layer.
     tried: bool,
-    /// Bytes that were fetched ahead in vain, and since when they are given up.
+    /// Wasted prefetched bytes, and the time of the cancellation.
     given_up: Option<(u64, Instant)>,
 }
 
-/// What was begun for a client's pull.
+/// The work in progress for one client's image.
 #[derive(Clone, Copy, Debug)]
 struct Begun {
-    /// Bytes that lack of the layers that are read or begun.
+    /// Bytes remaining of the layers being read or prefetched.
     left: u64,
-    /// Layers that are begun, or whole, and not asked for yet.
+    /// Prefetched layers, running or complete, that the client has not requested yet.
     layers: usize,
-    /// Their bytes.
+    /// The total size of those layers.
     bytes: u64,
 }
 
 impl Begun {
-    /// Whether the next layer shall be begun as soon as little is left.
+    /// Whether the limits allow another prefetch.
     fn has_room(&self) -> bool {
         self.layers < LAYERS_MAX && self.bytes < AHEAD_BYTES
     }
@@ -160,7 +172,7 @@ impl<C, T> Default for Ahead<C, T> {
 }
 
 impl<C: PartialEq, T: Clone> Ahead<C, T> {
-    /// A client was given a manifest with these layers.
+    /// Records that a manifest with these layers was served to `client`.
     pub fn listed(&mut self, client: C, layers: &[(TaskId, u64)], now: Instant) {
         let same = |image: &Image<C, T>| {
             image.client == client
@@ -177,7 +189,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
             .and_then(|at| self.images.remove(at))
         {
             Some(image) => Image { used: now, ..image },
-            // There is nothing to start.
+            // Too few layers to prefetch any.
             None if layers.len() <= EVIDENCE => return,
             None => {
                 self.next += 1;
@@ -204,7 +216,8 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         }
     }
 
-    /// A client asks for a blob, `whole` or a part of it. Of several manifests that list it, the latest is meant.
+    /// Records a request for a `whole` blob or a part of it. If several manifests list the blob,
+    /// the latest one applies.
     pub fn asked(
         &mut self,
         client: &C,
@@ -223,7 +236,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         asked
     }
 
-    /// A client has been given a whole piece of what it asked for.
+    /// Records that the client has received a whole piece of the requested layer.
     pub fn given(&mut self, asked: Asked) {
         if let Some(layer) = self
             .image(asked.image)
@@ -233,7 +246,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         }
     }
 
-    /// A client's request has been answered, or it went away.
+    /// Records that a request has finished or its client has disconnected.
     pub fn done(&mut self, asked: Asked, now: Instant) {
         let Some(image) = self.image(asked.image) else {
             return;
@@ -247,13 +260,14 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         }
     }
 
-    /// What was started has ended by itself: `bytes` were fetched, and are kept if that is all of it.
+    /// Records that a prefetch ended on its own after `bytes`. They are kept if the layer is
+    /// `whole`.
     pub fn ended(&mut self, id: AheadId, whole: bool, bytes: u64, now: Instant) {
         if let Some(layer) = self.layer(id)
             && let Some(started) = &mut layer.started
         {
             (started.running, started.bytes) = (false, bytes);
-            // It may have been told to stop at this moment; then it is told again to let go of what it has.
+            // A `Stop` may have raced with the end. It is then issued again to release the layer.
             layer.stopping = false;
             if !whole {
                 layer.give_up(now);
@@ -261,7 +275,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         }
     }
 
-    /// What was to be stopped while it was running has ended; `bytes` were fetched that nobody has read.
+    /// Records that a running prefetch ended after a `Stop`, with `bytes` fetched but unread.
     pub fn stopped(&mut self, id: AheadId, bytes: u64, now: Instant) {
         match self.layer(id) {
             Some(layer) if !layer.asked => {
@@ -275,8 +289,8 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         }
     }
 
-    /// The next thing to do, until there is none. `lacks` says how many bytes lack of a layer that is being fetched, and nothing of
-    /// others.
+    /// Returns the next action, if any. `lacks` returns the remaining bytes of a layer that is
+    /// being fetched, and `None` for other layers.
     pub fn poll(
         &mut self,
         lacks: impl Fn(&TaskId) -> Option<u64>,
@@ -297,7 +311,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         if self.running() >= LAYERS_MAX {
             return None;
         }
-        // The client that came last is the likeliest to be there still.
+        // The most recent client is the most likely to still be there.
         for image in self.images.iter_mut().rev() {
             let Some(how) = image.how.clone() else {
                 continue;
@@ -329,7 +343,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         None
     }
 
-    /// Bytes that nobody has read and that were not counted before.
+    /// Returns the bytes wasted since the last call.
     pub fn take_unread(&mut self, now: Instant) -> u64 {
         let layers = self.images.iter_mut().flat_map(|image| &mut image.layers);
         let due = layers.filter_map(|layer| {
@@ -341,7 +355,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
         std::mem::take(&mut self.unread)
     }
 
-    /// When to look again if nothing happens before.
+    /// The time of the next poll if no event occurs earlier.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let of = |image: &Image<C, T>| {
@@ -403,7 +417,7 @@ impl<C: PartialEq, T: Clone> Ahead<C, T> {
     fn forget(&mut self, image: Image<C, T>) {
         for layer in image.layers {
             self.unread += layer.given_up.map_or(0, |(bytes, _)| bytes);
-            // What runs tells its bytes when it has stopped.
+            // A running prefetch reports its bytes once it has stopped.
             if let Some(started) = layer.started {
                 self.orphans.push(started.id);
                 self.unread += if started.running || layer.asked {
@@ -423,7 +437,7 @@ impl<C, T> Image<C, T> {
 
     fn ask(&mut self, task: TaskId, whole: bool, how: T, now: Instant) -> Option<Asked> {
         let at = self.layers.iter().position(|layer| layer.task == task)?;
-        // The rest of what broke off is asked for as a part.
+        // A client resumes an interrupted download with a partial request.
         if !whole && !self.layers[at].asked {
             return None;
         }
@@ -450,7 +464,7 @@ impl<C, T> Image<C, T> {
         })
     }
 
-    /// A layer that is no longer to be fetched ahead. What runs is asked to stop once.
+    /// Returns a prefetch that should end. A running one is returned only once.
     fn next_to_stop(&mut self, now: Instant) -> Option<AheadId> {
         let free = self
             .free_since
@@ -476,7 +490,7 @@ impl<C, T> Image<C, T> {
         None
     }
 
-    /// A layer that the client will ask for soon.
+    /// Returns a layer that the client will request soon.
     fn next_to_start(&mut self) -> Option<&mut Layer> {
         let lacks = self
             .layers
@@ -490,7 +504,8 @@ impl<C, T> Image<C, T> {
             return None;
         }
         let last = self.layers.iter().rposition(|layer| layer.asked)?;
-        // Where one could not be fetched the next hardly can: the registry refuses, or the disk is full.
+        // After one layer fails, the next would probably fail too: the registry refuses or the disk
+        // is full.
         let mut coming = self
             .layers
             .iter_mut()
@@ -499,9 +514,9 @@ impl<C, T> Image<C, T> {
         coming.find(|layer| layer.started.is_none())
     }
 
-    /// What was begun, for the client and ahead of it.
+    /// Sums up the requested and prefetched layers.
     fn begun(&self, lacks: impl Fn(&TaskId) -> Option<u64>) -> Begun {
-        // One that was started a moment ago is not being fetched yet.
+        // A layer that has only just started is not being fetched yet.
         let coming = |layer: &Layer| {
             layer
                 .started
@@ -545,7 +560,7 @@ impl Layer {
         }
     }
 
-    /// Whether it was started and not told to stop.
+    /// Whether the layer was started and no `Stop` was issued.
     fn is_ahead(&self) -> bool {
         self.started.is_some() && !self.stopping
     }

@@ -1,8 +1,8 @@
-//! How long to wait before trying again.
+//! Exponential backoff.
 
 use std::time::Duration;
 
-/// `first` after the first failure, and twice as long after each further one, up to `longest`. `before` counts the failures before this one.
+/// Returns `first`, doubled for each of the `before` earlier failures and capped at `longest`.
 pub(crate) fn backoff(first: Duration, before: u32, longest: Duration) -> Duration {
     first
         .saturating_mul(2u32.saturating_pow(before))

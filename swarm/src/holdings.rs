@@ -1,12 +1,12 @@
-//! Who has, or is getting, which task, from the events that everybody hears.
+//! Tracks which members hold or are pulling each task, based on gossip events.
 //!
-//! Each author has two registers per task: what it holds (Start, Progress, Remove) and how the task is cut (Length).
-//! The last writer by (epoch, sequence) wins in each, so any order and any repetition of the same events gives the same
-//! state, as long as no bound is reached. A member that is down is hidden, not forgotten: one that was declared dead
-//! by mistake still has what it had.
+//! Each author has two registers per task: its progress (Start, Progress, Remove) and the piece
+//! layout (Length). Both are last-writer-wins by (epoch, sequence). Reordered or repeated events
+//! therefore yield the same state, as long as no limit is reached. A member that is down is hidden
+//! rather than removed, because it may have been declared dead by mistake.
 //!
-//! Not here: signatures (checked before an event gets here), pieces (neighbours tell each other), what this node itself
-//! holds (the store knows).
+//! Signatures are verified before an event gets here. Neighbours exchange piece availability
+//! directly, and the store tracks this node's own blobs.
 
 use std::collections::BTreeMap;
 
@@ -14,31 +14,32 @@ use darter_tracker::{Bitmap, Event, EventBody, Geometry, NodeId, TaskId};
 
 use crate::recent::Recent;
 
-/// Tasks remembered, under 1 KiB each with the few authors that a home nominates: the layers of some thousand images.
-/// The one that was longest not heard of is forgotten; whoever wants it asks its home.
+/// Limit on tracked tasks, enough for the layers of a few thousand images. A task takes under 1 KiB
+/// with the few authors that a home nominates. At the limit, the least recently announced task is
+/// evicted, and members that want it ask its home.
 pub const TASKS_MAX: usize = 16_384;
-/// Authors remembered per task: the home nominates about 3, and some change. The one longest not heard of is forgotten,
-/// those that hold nothing before others.
+/// Limit on authors per task. The home nominates about 3, with some turnover. At the limit, the
+/// least recently updated author is evicted, starting with those that hold nothing.
 pub const AUTHORS_PER_TASK_MAX: usize = 32;
-/// Members that are down and whose words are kept, in case they come back. Beyond that the oldest are forgotten.
+/// Limit on down members whose records are kept in case they return. The oldest are evicted first.
 pub const DOWN_MAX: usize = 1024;
 
-/// All of a task, in quarters.
+/// The number of quarters in a complete task.
 pub const QUARTERS_ALL: u8 = 4;
 
-/// How many quarters of a task are held; all of them only when it is whole.
+/// Returns the number of quarters held. Only a complete task counts as four.
 #[must_use]
 pub fn quarters(have: &Bitmap) -> u8 {
     (u64::from(have.count()) * u64::from(QUARTERS_ALL) / u64::from(have.pieces())) as u8
 }
 
-/// (epoch, sequence) of the event that a register holds.
+/// The (epoch, sequence) of the event stored in a register.
 type Version = (u64, u64);
 
-/// What one author said about one task.
+/// One author's registers for one task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Record {
-    /// Quarters held; `None` after Remove, which must be remembered so that a late Start does not undo it.
+    /// Quarters held. `None` is a tombstone that stops a late Start from undoing a Remove.
     holding: Option<(Version, Option<u8>)>,
     length: Option<(Version, Geometry)>,
 }
@@ -49,7 +50,7 @@ impl Record {
     }
 }
 
-/// What is known of all tasks.
+/// The holders of all known tasks.
 #[derive(Clone, Debug)]
 pub struct Holdings {
     tasks: Recent<TaskId, Recent<NodeId, Record>>,
@@ -66,9 +67,9 @@ impl Default for Holdings {
 }
 
 impl Holdings {
-    /// Takes an event in; tells whether it changed anything.
+    /// Applies an event and returns whether the state changed.
     ///
-    /// Recover changes nothing here: it is a question. Neither does a Progress that is not 1 to 4 quarters.
+    /// Recover is a request and changes nothing. A Progress outside 1 to 4 quarters is ignored.
     pub fn apply(&mut self, event: &Event) -> bool {
         let version = (event.epoch, event.sequence);
         let (task, said) = match event.body {
@@ -95,7 +96,8 @@ impl Holdings {
         newer
     }
 
-    /// Who has or is getting `task`, in order of [`NodeId`], with how many quarters of it: 0 is a start, 4 is all.
+    /// Returns the members that hold or are pulling `task`, ordered by [`NodeId`], with their
+    /// progress in quarters (0 to 4).
     #[must_use]
     pub fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
         let records = self.tasks.peek(task).into_iter().flat_map(Recent::iter);
@@ -104,8 +106,8 @@ impl Holdings {
             .collect()
     }
 
-    /// How `task` is cut. Where authors differ, what most of them say, then the shorter, then the smaller pieces: every
-    /// member decides alike, and a lone liar is outvoted.
+    /// Returns the piece layout of `task` by majority vote, so a single liar is outvoted. Ties go
+    /// to the shorter length, then to the smaller piece size, so all members agree.
     #[must_use]
     pub fn geometry(&self, task: &TaskId) -> Option<Geometry> {
         let mut votes: BTreeMap<(u64, u32), (usize, Geometry)> = BTreeMap::new();
@@ -122,7 +124,7 @@ impl Holdings {
             .map(|(_, geometry)| geometry)
     }
 
-    /// Every task that a live member has or is getting, ordered.
+    /// Returns every task that a live member holds or is pulling, in order.
     pub fn tasks(&self) -> impl Iterator<Item = (TaskId, Vec<(NodeId, u8)>)> + '_ {
         let tasks = self
             .tasks
@@ -131,14 +133,14 @@ impl Holdings {
         tasks.filter(|(_, holders)| !holders.is_empty())
     }
 
-    /// Hides what a member holds until it is back.
+    /// Hides a member's holdings until it returns.
     pub fn member_down(&mut self, node: NodeId) {
         if let Some((forgotten, ())) = self.down.insert(node, ()) {
             self.forget(forgotten);
         }
     }
 
-    /// A member lives: what it said counts.
+    /// Makes a member's holdings visible again.
     pub fn member_up(&mut self, node: NodeId) {
         self.down.remove(&node);
     }
@@ -146,8 +148,8 @@ impl Holdings {
     fn forget(&mut self, node: NodeId) {
         let tasks: Vec<TaskId> = self.tasks.iter().map(|(task, _)| *task).collect();
         for task in tasks {
-            // Forgetting is no sign that a task is in use, but neither does the order among them matter much: this
-            // happens once in a thousand deaths.
+            // This marks the task as recently used although it is not. The order hardly matters,
+            // since this happens once in a thousand deaths.
             let emptied = self.tasks.get_mut(&task).is_some_and(|authors| {
                 authors.remove(&node);
                 authors.len() == 0
@@ -169,7 +171,7 @@ enum Said {
     Length(Geometry),
 }
 
-/// Writes a register unless what it holds is as new.
+/// Writes a register if `version` is newer than its content.
 fn replace<T>(register: &mut Option<(Version, T)>, version: Version, value: T) -> bool {
     if register
         .as_ref()
@@ -181,7 +183,7 @@ fn replace<T>(register: &mut Option<(Version, T)>, version: Version, value: T) -
     true
 }
 
-/// Forgets the author longest not heard of, those that hold nothing first.
+/// Evicts the least recently updated author, preferring one that holds nothing.
 fn make_room(authors: &mut Recent<NodeId, Record>) {
     let first = authors.oldest_first().next().map(|(node, _)| *node);
     let idle = authors

@@ -1,14 +1,14 @@
-//! The home of a task: an ordinary agent that knows who wants it and who has it, and sees to it that every piece leaves
-//! the registry once.
+//! The home of a task: an ordinary agent that tracks the task's downloaders and holders, and
+//! ensures that each piece is fetched from the registry once.
 //!
-//! - [`introductions`] makes neighbours of them.
-//! - `kept` finds out fetchers that give nobody what they have fetched.
-//! - [`lease`] keeps which member may fetch which run of pieces from the registry.
-//! - [`pause`] keeps which registries are to be left alone.
-//! - [`swarm`] keeps the members of one task: what they hold, whom they know, who is blamed.
+//! - [`introductions`] assigns neighbours.
+//! - `kept` detects fetchers that withhold their pieces.
+//! - [`lease`] tracks which member may fetch which run from the registry.
+//! - [`pause`] tracks registries that have asked for a backoff.
+//! - [`swarm`] tracks the members of one task: their pieces, neighbours and blame.
 //!
-//! All of it is soft state: a member that loses its home tells the next in rank what it holds. Time comes in as an
-//! argument, randomness as a seed.
+//! All state is soft: a member that loses its home reports its pieces to the next in rank. The
+//! caller supplies the time and the random seed.
 
 pub mod introductions;
 mod kept;
@@ -35,15 +35,17 @@ use crate::times;
 use crate::tuning::Tuning;
 use crate::wire::{Call, HomeNews, Reply};
 
-/// Tasks that one home keeps; at the bound the one unused longest is forgotten (its members register again).
+/// Limit on tasks per home. At the limit, the least recently used task is evicted and its members
+/// register again.
 pub const TASKS_MAX: usize = 4096;
 
-/// What all tasks together may take, about ([`Swarm::bytes`]), the other bound on them: thirty layers that ten thousand members pull. What
-/// one member invents, tasks or members of them, takes that and no more. Tasks that are being pulled are mentioned several times a
-/// second, so that it is the invented ones that go.
+/// Approximate memory limit for all tasks ([`Swarm::bytes`]), enough for thirty layers pulled by
+/// ten thousand members. It also bounds the cost of tasks or members that a peer fabricates. Active
+/// tasks are used several times a second, so the fabricated ones are evicted first.
 pub const BYTES_MAX: usize = 512 * 1024 * 1024;
 
-/// A task nobody has mentioned for this long is forgotten; what holders have is still in everybody's `holdings`.
+/// A task is dropped after being idle for this long. Its holders remain in every member's
+/// `holdings`.
 pub const TASK_IDLE: Duration = Duration::from_secs(3600);
 
 /// The tasks that this member is home for.
@@ -51,24 +53,25 @@ pub const TASK_IDLE: Duration = Duration::from_secs(3600);
 pub struct Home {
     me: NodeId,
     cluster_size: usize,
-    /// Members that stand in a zone.
+    /// The zone of each member that has one.
     zones: BTreeMap<NodeId, Zone>,
     tasks: BTreeMap<TaskId, Swarm>,
     tags: Tags,
     next_lease: u64,
     /// When the next pulse is due.
     pulse: Option<Instant>,
-    /// When other homes are to be thought of; `None` is at once.
+    /// When to look for news for other homes next. `None` means immediately.
     news_at: Option<Instant>,
     tuning: Tuning,
     rng: StdRng,
 }
 
 impl Home {
-    /// A home without tasks. `seed` feeds the choice of neighbours.
+    /// Creates an empty home. `seed` seeds the choice of neighbours.
     #[must_use]
     pub fn new(me: NodeId, seed: u64) -> Self {
-        // Lease ids start at a random place, so that those of a home's former life are not taken for its own.
+        // Lease ids start at a random value, so they are not confused with those from before a
+        // restart.
         Self {
             me,
             cluster_size: 1,
@@ -83,23 +86,24 @@ impl Home {
         }
     }
 
-    /// The member that this is the home of.
+    /// The member that runs this home.
     #[must_use]
     pub fn me(&self) -> NodeId {
         self.me
     }
 
-    /// Other numbers than [`Tuning::DEFAULT`], for tasks that come from now on.
+    /// Overrides [`Tuning::DEFAULT`] for new tasks.
     pub fn set_tuning(&mut self, tuning: Tuning) {
         self.tuning = tuning;
     }
 
-    /// How many live members the cluster has, this one included: alone, a node fetches a blob in one request.
+    /// Sets the number of live members, including this one. A lone node fetches a blob in fewer,
+    /// longer runs.
     pub fn set_cluster_size(&mut self, members: usize) {
         self.cluster_size = members.max(1);
     }
 
-    /// In which zones members stand; who is not named stands in none. It counts for those who register from now on.
+    /// Sets the zones for future registrations. Unlisted members have no zone.
     pub fn set_zones(&mut self, zones: BTreeMap<NodeId, Zone>) {
         self.zones = zones;
     }
@@ -136,8 +140,9 @@ impl Home {
     /// Answers a Register.
     ///
     /// # Errors
-    /// [`TrackerError::Refused`] if the caller's length contradicts what is known, [`TrackerError::Overloaded`] at the
-    /// bound on members of a task. Nothing changed then.
+    /// [`TrackerError::Refused`] if the caller's length conflicts with the known one, or
+    /// [`TrackerError::Overloaded`] if the task is at its member limit. No state changes in either
+    /// case.
     pub fn register(
         &mut self,
         from: NodeId,
@@ -162,9 +167,9 @@ impl Home {
             &mut self.next_lease,
             &mut self.rng,
         );
-        // A question for the length alone brings no pieces.
+        // A request for the length alone creates no pieces.
         if new && swarm.pieces() > 0 {
-            // Those who may be homes of it as well hear so at once, before much is lent.
+            // Notify other possible homes immediately, before much is leased.
             self.news_at = None;
         }
         if swarm.bytes() > bytes {
@@ -216,14 +221,15 @@ impl Home {
         swarm.report_piece(from, request, now)
     }
 
-    /// Takes a member out of a task; unknown ones are no error, since the call may be repeated.
+    /// Removes a member from a task. An unknown member is not an error, since the call may be
+    /// retried.
     pub fn service_down(&mut self, from: NodeId, request: ServiceDownRequest) {
         if let Some(swarm) = self.tasks.get_mut(&request.task) {
             swarm.remove(from);
         }
     }
 
-    /// Notes that `from` was failed by another member.
+    /// Records that a peer failed `from`.
     ///
     /// # Errors
     /// [`TrackerError::NotRegistered`] if the caller is not a member of the task.
@@ -240,8 +246,11 @@ impl Home {
         swarm.report_error(from, request, now)
     }
 
-    /// What this home has to tell other members that may be homes of its tasks as well, and to whom; empty most of the time. To be
-    /// asked after every call and now and then. `rank` gives the members in rank for a task, without this one.
+    /// Returns messages for members that may also be homes of this home's tasks. The result is
+    /// usually empty.
+    ///
+    /// Call this after every request and periodically. `rank` returns a task's members in rank
+    /// order, excluding this one.
     pub fn poll_news(
         &mut self,
         now: Instant,
@@ -257,23 +266,23 @@ impl Home {
             .collect()
     }
 
-    /// Another home of a task has told what it knows. The answer is what this one knows; `None` where nobody comes to it with
-    /// that task.
+    /// Handles another home's state for a task and returns this home's. Returns `None` if no member
+    /// uses this home for the task.
     pub fn compare(&mut self, from: NodeId, news: HomeNews, now: Instant) -> Option<HomeNews> {
         self.tasks
             .get_mut(&news.task)?
             .compare(from, self.me, news, now)
     }
 
-    /// A member has answered what it was told with what it knows itself.
+    /// Handles the state that another home returned in response to this home's news.
     pub fn handle_news(&mut self, from: NodeId, news: HomeNews, now: Instant) {
         if let Some(swarm) = self.tasks.get_mut(&news.task) {
             swarm.hear(from, self.me, news, now);
         }
     }
 
-    /// The members whose leases are running, or have just lapsed for their silence, and those that others complain of: their
-    /// signs of life count.
+    /// Returns the members whose liveness matters: lease holders, members whose leases just expired
+    /// for silence, and the subjects of complaints.
     #[must_use]
     pub fn watched(&self, now: Instant) -> BTreeSet<NodeId> {
         self.tasks
@@ -282,7 +291,8 @@ impl Home {
             .collect()
     }
 
-    /// To be called every [`times::PULSE`]. Something has come from those of the [watched](Self::watched) members that are `alive`.
+    /// Call this every [`times::PULSE`]. `alive` lists the [watched](Self::watched) members that
+    /// have shown signs of life.
     pub fn handle_pulse(&mut self, alive: impl IntoIterator<Item = NodeId>, now: Instant) {
         self.wake(now);
         self.pulse = Some(now + times::PULSE);
@@ -292,12 +302,13 @@ impl Home {
             .for_each(|member| self.handle_alive(member, now));
     }
 
-    /// The next pulse comes later than usual, since nobody is watched.
+    /// Postpones the next pulse while no member is watched.
     pub fn rest_until(&mut self, next: Instant) {
         self.pulse = Some(next);
     }
 
-    /// Whatever is the first thing to happen after this node was held up shows it. Nobody's silence is judged by that.
+    /// Detects a local stall on the first event after it, so that no member is judged silent
+    /// because of it.
     fn wake(&mut self, now: Instant) {
         let late = self
             .pulse
@@ -319,22 +330,24 @@ impl Home {
         }
     }
 
-    /// This node has stood still: members have turned to other homes meanwhile, and fetch under leases that this one does not know of.
+    /// Handles a local stall. Members have moved to other homes in the meantime, and hold leases
+    /// that this home does not know.
     fn handle_stall(&mut self, now: Instant) {
         for swarm in self.tasks.values_mut() {
             swarm.stalled(now);
         }
     }
 
-    /// Takes a member that left the cluster out of everything; its leases are free at once.
+    /// Removes a departed member from all tasks and releases its leases immediately.
     pub fn member_down(&mut self, node: NodeId) {
         for swarm in self.tasks.values_mut() {
             swarm.remove(node);
         }
     }
 
-    /// Tells a home that knows no holder of `task` who has some of it, as gossip or this node's own store says: who, how many
-    /// quarters, and how it cuts the blob. It is how a new home learns of an image that was pulled long ago.
+    /// Adds holders of `task` from gossip or the local store, unless the home already knows some.
+    /// Each entry has the member, its quarters and its piece layout. This is how a new home learns
+    /// of an image that was pulled long ago.
     pub fn teach(
         &mut self,
         task: TaskId,
@@ -367,7 +380,7 @@ impl Home {
         self.keep_within_bytes(&task);
     }
 
-    /// Whoever comes is introduced to `node`, which is getting `task`.
+    /// Records that `node` is pulling `task`, so that newcomers are introduced to it.
     fn learn_downloader(&mut self, task: TaskId, geometry: Geometry, node: NodeId, now: Instant) {
         if node == self.me {
             return;
@@ -383,7 +396,7 @@ impl Home {
         self.keep_within_bytes(&task);
     }
 
-    /// Whether somebody is known here to hold a piece of `task`.
+    /// Whether any member is known to hold a piece of `task`.
     #[must_use]
     pub fn knows_holders(&self, task: &TaskId) -> bool {
         self.tasks.get(task).is_some_and(Swarm::has_holders)
@@ -395,13 +408,13 @@ impl Home {
         self.tasks.contains_key(task)
     }
 
-    /// How many tasks are kept.
+    /// The number of tracked tasks.
     #[must_use]
     pub fn tasks(&self) -> usize {
         self.tasks.len()
     }
 
-    /// A member's zone, and a draw for the order in which it is introduced.
+    /// Returns a member's zone and a random key for its order in introductions.
     fn place(&mut self, node: NodeId) -> (Zone, u64) {
         (
             self.zones.get(&node).copied().unwrap_or_default(),
@@ -409,7 +422,7 @@ impl Home {
         )
     }
 
-    /// Forgets the tasks unused longest, but for the one just heard of, until all take little enough.
+    /// Evicts the least recently used tasks, except `new`, until the total fits the memory limit.
     fn keep_within_bytes(&mut self, new: &TaskId) {
         let mut bytes: usize = self.tasks.values().map(Swarm::bytes).sum();
         while bytes > BYTES_MAX {
@@ -420,7 +433,7 @@ impl Home {
             else {
                 return;
             };
-            tracing::debug!(task = %oldest, bytes = of, "forgotten, since tasks take too much together");
+            tracing::debug!(task = %oldest, bytes = of, "evicted a task at the memory limit");
             self.tasks.remove(&oldest);
             bytes -= of;
         }

@@ -1,11 +1,12 @@
-//! The keys of a cluster and of a node: one cluster secret is all the PKI there is.
+//! Cluster and node keys. A single cluster secret replaces a PKI.
 //!
-//! - [`ClusterKeys`] is the ring of shared secrets. From each it derives the keys that datagrams are sealed with and
-//!   the key that members' tags are made with.
-//! - [`NodeKey`] is one agent's own key pair, made at each start. Its [`Signer`] carries a tag, a MAC under the
-//!   secret over key, cluster and epoch, so a newcomer is accepted before gossip has spread its name.
+//! - [`ClusterKeys`] is the ring of shared secrets. It derives the datagram keys and the membership
+//!   tag key from each secret.
+//! - [`NodeKey`] is an agent's key pair, generated at each start. Its [`Signer`] carries a tag: a
+//!   MAC over key, cluster and epoch, keyed with the secret. The tag lets a newcomer be accepted
+//!   before gossip has spread its id.
 //!
-//! Not here: randomness. The seed of a node key and the salt of a datagram key are handed in.
+//! The caller supplies all randomness: the seed of a node key and the salt of a datagram key.
 
 use std::fmt;
 
@@ -16,37 +17,40 @@ use darter_tracker::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Bytes that a cluster secret has at the least: below this it could be guessed offline from one recorded datagram.
+/// Minimum length of a cluster secret. A shorter one could be guessed offline from one recorded
+/// datagram.
 pub const SECRET_BYTES_MIN: usize = 32;
 
-/// One shared secret and what is derived from it.
+/// The keys derived from one shared secret.
 struct Secret {
     key_id: KeyId,
     datagrams: hkdf::Prk,
     tags: hmac::Key,
 }
 
-/// Names a secret of the ring in clear, so that a receiver picks the right one and tells another cluster from noise.
+/// Identifies a secret in cleartext, so that a receiver can pick the right one and distinguish
+/// another cluster from noise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub [u8; 4]);
 
-/// Why a key ring cannot be built. The operator's mistake; nothing started.
+/// An invalid key ring. This is a configuration error, and nothing has started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// A ring without secrets would be a cluster that anybody can join.
+    /// The ring has no secret, so anyone could join the cluster.
     #[error("the secret file holds no secret")]
     Empty,
     /// A secret is too short to withstand guessing.
     #[error("secret {position} has {bytes} bytes, it needs {SECRET_BYTES_MIN}")]
     Short {
-        /// Which secret, from 1.
+        /// The secret's position, starting at 1.
         position: usize,
-        /// Its length.
+        /// Its length in bytes.
         bytes: usize,
     },
 }
 
-/// The shared secrets of a cluster. The first is used to send, all are accepted, so one can be rotated.
+/// The shared secrets of a cluster. The first is used for sending and all are accepted, which
+/// allows rotation.
 pub struct ClusterKeys {
     cluster: String,
     secrets: Vec<Secret>,
@@ -66,16 +70,16 @@ fn expand<const N: usize>(prk: &hkdf::Prk, info: &[&[u8]]) -> [u8; N] {
     let filled = prk
         .expand(info, Bytes(N))
         .and_then(|okm| okm.fill(&mut out));
-    // HKDF-SHA-256 gives up to 8160 bytes and N is at most 32.
+    // HKDF-SHA-256 yields up to 8160 bytes, and N is at most 32.
     debug_assert!(filled.is_ok());
     out
 }
 
 impl ClusterKeys {
-    /// The key ring of `cluster`.
+    /// Builds the key ring of `cluster`.
     ///
     /// # Errors
-    /// If there is no secret or one is shorter than [`SECRET_BYTES_MIN`].
+    /// Fails if there is no secret or one is shorter than [`SECRET_BYTES_MIN`].
     pub fn new(cluster: &str, secrets: &[impl AsRef<[u8]>]) -> Result<Self, KeyError> {
         if secrets.is_empty() {
             return Err(KeyError::Empty);
@@ -114,7 +118,7 @@ impl ClusterKeys {
         &self.cluster
     }
 
-    /// The id of the secret that is used to send.
+    /// The id of the secret used for sending.
     #[must_use]
     pub fn sending(&self) -> KeyId {
         self.secrets[0].key_id
@@ -130,7 +134,7 @@ impl ClusterKeys {
             .map(aead::LessSafeKey::new)
     }
 
-    /// Whether the key in `signer` was made by somebody who holds one of the secrets.
+    /// Whether `signer` was tagged with one of the ring's secrets.
     #[must_use]
     pub fn accepts(&self, signer: &Signer) -> bool {
         self.secrets.iter().any(|secret| {
@@ -160,16 +164,18 @@ impl fmt::Debug for ClusterKeys {
     }
 }
 
-/// One agent's key pair: its certificate, its name ([`NodeId`]) and its signature under pieces and events.
+/// An agent's key pair. It backs the agent's certificate and [`NodeId`], and signs pieces and
+/// events.
 pub struct NodeKey {
     pair: Ed25519KeyPair,
     signer: Signer,
 }
 
 impl NodeKey {
-    /// The key pair for `seed`, 32 random bytes, tagged for `epoch` as a member of the cluster.
+    /// Derives the key pair from 32 random bytes and tags it as a cluster member for `epoch`.
     ///
-    /// Returns `None` only if the crypto library refuses the seed, which it does for none of that length.
+    /// Returns `None` only if the crypto library rejects the seed, which it never does at this
+    /// length.
     #[must_use]
     pub fn new(keys: &ClusterKeys, seed: &[u8; 32], epoch: u64) -> Option<Self> {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed).ok()?;
@@ -183,7 +189,7 @@ impl NodeKey {
         Some(Self { pair, signer })
     }
 
-    /// The member that this key makes its holder.
+    /// The member id derived from this key.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.signer.node()
@@ -203,7 +209,7 @@ impl NodeKey {
         Ok(self.pair.to_pkcs8v1()?.as_ref().to_vec())
     }
 
-    /// Vouches for a piece that was fetched from the registry.
+    /// Signs a piece that was fetched from the registry.
     #[must_use]
     pub fn sign_piece(
         &self,
@@ -247,7 +253,7 @@ impl fmt::Debug for NodeKey {
     }
 }
 
-/// An event with its author's key, tag and signature: what gossip carries.
+/// A gossip event with its author's key, tag and signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedEvent {
     /// The event.
@@ -258,25 +264,25 @@ pub struct SignedEvent {
     signature_s: [u8; 32],
 }
 
-/// Why a proof or an event is not believed. Whoever sent it is to blame; it must not be stored or passed on.
+/// An invalid proof or event. The sender is to blame, and the data must not be stored or forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
     /// The key's tag was not made with the cluster's secret.
     #[error("the signer is not a member of the cluster")]
     NotAMember,
-    /// The signature does not cover what it came with.
+    /// The signature does not match the data.
     #[error("the signature does not match")]
     Signature,
-    /// The event names another author than the key that signed it.
-    #[error("the event was signed by somebody else")]
+    /// The event's author is not its signer.
+    #[error("the event was not signed by its author")]
     Author,
 }
 
 impl SignedEvent {
-    /// Whether the event was made by the member it names.
+    /// Verifies that the event was signed by its author.
     ///
     /// # Errors
-    /// Says what does not fit; the event must be dropped.
+    /// Returns the failed check. The event must be dropped.
     pub fn verify(&self, keys: &ClusterKeys) -> Result<(), ProofError> {
         if self.event.author != self.signer.node() || self.event.epoch != self.signer.epoch {
             return Err(ProofError::Author);
@@ -288,10 +294,10 @@ impl SignedEvent {
     }
 }
 
-/// Whether `proof` was made by a member for this piece of this task.
+/// Verifies that a member signed `proof` for this piece of this task.
 ///
 /// # Errors
-/// Says what does not fit; neither the proof nor the piece may be stored or passed on.
+/// Returns the failed check. Neither the proof nor the piece may be stored or forwarded.
 pub fn verify_piece(
     keys: &ClusterKeys,
     task: &TaskId,
@@ -321,7 +327,7 @@ fn verify(
         .map_err(|_| ProofError::Signature)
 }
 
-/// What a piece's signature covers. The leading label keeps it apart from every other thing that is signed.
+/// The signed message for a piece. The leading label provides domain separation.
 fn piece_message(
     task: &TaskId,
     geometry: &Geometry,
@@ -338,10 +344,10 @@ fn piece_message(
     message
 }
 
-/// What an event's signature covers.
+/// The signed message for an event.
 fn event_message(event: &Event) -> Vec<u8> {
     let mut message = b"darter event v1\0".to_vec();
-    // Encoding plain data into a growing vector cannot fail; if it ever did, nothing would verify.
+    // Encoding plain data into a `Vec` cannot fail. If it ever did, nothing would verify.
     message.extend(postcard::to_stdvec(event).unwrap_or_default());
     message
 }

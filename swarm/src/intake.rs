@@ -1,8 +1,9 @@
-//! How many pieces may be in flight to this node, over all tasks, and which pull asks for the next one. All pulls share the
-//! node's link, and a piece is held in memory until it is whole.
+//! Limits the pieces in flight to this node across all tasks, and decides which pull requests the
+//! next one. All pulls share the node's link, and a piece stays in memory until it is complete.
 //!
-//! A sender gives several at a time, and all members together send as much as they receive. With more in flight each piece
-//! arrives later, and senders wait whose time others could use. With fewer the link is idle whenever one of the senders is slow.
+//! A sender serves several pieces at a time, and the members together send as much as they receive.
+//! A higher limit delays every piece and ties up senders that could serve other peers. A lower
+//! limit leaves the link idle whenever one sender is slow.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -11,24 +12,25 @@ use crate::lag;
 use crate::times;
 use crate::tuning::{SAMPLES, Tuning};
 
-/// Bytes at a time: large pieces are fewer, but one may always come.
+/// Limit on bytes in flight. It reduces the number of large pieces, but one piece is always
+/// allowed.
 pub const BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// The pieces in flight, and the pulls that wait for room. A `W` names a pull.
+/// The download slots in use and the pulls waiting for one. `W` identifies a pull.
 #[derive(Debug)]
 pub struct Intake<W> {
     tuning: Tuning,
     pieces: usize,
     bytes: u64,
-    /// Places beyond the usual number.
+    /// Slots beyond the base number.
     more: usize,
-    /// When the last pieces came, and their bytes.
+    /// Arrival times and sizes of the latest pieces.
     came: VecDeque<(Instant, u32)>,
-    /// The pulls that wait for room, first come first served, with the bytes of their largest piece.
+    /// The waiting pulls in FIFO order, each with the size of its largest piece.
     waiting: VecDeque<(W, u32)>,
-    /// Places that are free and were not announced to a pull.
+    /// Free slots that have not been announced to a pull.
     spare: usize,
-    /// Bytes of the pieces for which room was announced since something last changed.
+    /// Bytes of the slots announced since the last change.
     promised: u64,
 }
 
@@ -39,7 +41,7 @@ impl<W> Default for Intake<W> {
 }
 
 impl<W> Intake<W> {
-    /// Nothing is in flight.
+    /// Creates an intake with all slots free.
     #[must_use]
     pub fn new(tuning: Tuning) -> Self {
         Self {
@@ -56,8 +58,8 @@ impl<W> Intake<W> {
 }
 
 impl<W: PartialEq> Intake<W> {
-    /// Takes a place for a piece of at most so many bytes, which [`Self::release`] gives back; tells whether there is one. If not,
-    /// the turn is left to others.
+    /// Takes a slot for a piece of at most `bytes`, to be returned with [`Self::release`]. Returns
+    /// false if none is free, in which case the caller passes up its turn.
     #[must_use]
     pub fn take(&mut self, bytes: u32) -> bool {
         let room = self.left() > 0 && self.fits(bytes);
@@ -69,23 +71,26 @@ impl<W: PartialEq> Intake<W> {
         room
     }
 
-    /// The pull `who`, whose pieces have at most so many `bytes`, waits for room until [`Self::poll_room`] names it. It keeps its
-    /// position if it waits already.
+    /// Queues the pull `who`, whose pieces have at most `bytes`, until [`Self::poll_room`] returns
+    /// it. A pull that is already queued keeps its position.
     pub fn wait(&mut self, who: W, bytes: u32) {
         if !self.waiting.iter().any(|(other, _)| *other == who) {
             self.waiting.push_back((who, bytes));
         }
     }
 
-    /// The pull `who` needs no room any more; tells whether it was waiting.
+    /// Removes the pull `who` from the queue and returns whether it was waiting.
     pub fn leave(&mut self, who: &W) -> bool {
         let before = self.waiting.len();
         self.waiting.retain(|(other, _)| other != who);
         self.waiting.len() < before
     }
 
-    /// The next pull that may ask for a piece; to be called after every change until there is none. While the first in line needs
-    /// more bytes than are free the others wait as well, or it would never have its turn.
+    /// Returns the next pull that may request a piece. Call this after every change until it
+    /// returns `None`.
+    ///
+    /// If the first pull needs more bytes than are free, the others wait too. Otherwise it would
+    /// starve.
     pub fn poll_room(&mut self) -> Option<W> {
         let promised = self.promised;
         let fits = |bytes: u32| {
@@ -102,24 +107,25 @@ impl<W: PartialEq> Intake<W> {
         None
     }
 
-    /// A pull that [`Self::poll_room`] has named has no use for the room: the next one may have it.
+    /// Offers a slot to the next pull, because the one that [`Self::poll_room`] returned does not
+    /// need it.
     pub fn pass_on(&mut self) {
         self.spare += 1;
     }
 
-    /// Whether this number of bytes more may come, if there is a place: one piece always may.
+    /// Whether `bytes` more fit within the byte limit. A single piece always fits.
     fn fits(&self, bytes: u32) -> bool {
         self.pieces == 0 || self.bytes + u64::from(bytes) <= BYTES_MAX
     }
 
-    /// A piece that had a place, taken for this number of bytes, has come or never will.
+    /// Releases a slot that was taken for `bytes`, after its piece has arrived or failed.
     pub fn release(&mut self, bytes: u32) {
         self.pieces = self.pieces.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(u64::from(bytes));
         self.spare += 1;
     }
 
-    /// A piece of this length has come from a peer.
+    /// Records the arrival of a piece of `bytes` from a peer.
     pub fn came(&mut self, bytes: u32, now: Instant) {
         if self.came.len() >= SAMPLES {
             self.came.pop_front();
@@ -127,7 +133,8 @@ impl<W: PartialEq> Intake<W> {
         self.came.push_back((now, bytes));
     }
 
-    /// What comes from peers, in bytes per second; `None` where that is not known, since too little has come of late.
+    /// The download rate from peers in bytes per second, or `None` if there are too few recent
+    /// samples.
     #[must_use]
     pub fn rate(&self, now: Instant) -> Option<u64> {
         let bytes: u64 = self
@@ -140,7 +147,7 @@ impl<W: PartialEq> Intake<W> {
         Some(bytes * 1_000_000 / took.max(1))
     }
 
-    /// Gives room for more pieces than the usual number, or takes it away, as peers take so long to answer
+    /// Adjusts the number of extra slots to the peers' response time
     /// ([`crate::upload::Uploads::answer`]).
     pub fn widen(&mut self, answer: Duration, now: Instant) {
         let before = self.left();
@@ -150,14 +157,14 @@ impl<W: PartialEq> Intake<W> {
         self.spare += self.left().saturating_sub(before);
     }
 
-    /// From the first of the last pieces to the last of them.
+    /// The time spanned by the latest pieces.
     fn took(&self, now: Instant) -> Option<Duration> {
         let (first, last) = (self.came.front()?.0, self.came.back()?.0);
         (self.came.len() >= SAMPLES && now < last + times::STALE)
             .then(|| last.saturating_duration_since(first))
     }
 
-    /// Places that are left.
+    /// The number of free slots.
     #[must_use]
     pub fn left(&self) -> usize {
         (self.tuning.downloads + self.more).saturating_sub(self.pieces)
@@ -168,7 +175,7 @@ impl<W: PartialEq> Intake<W> {
 mod tests {
     #![allow(
         clippy::disallowed_methods,
-        reason = "a test needs some instant to start at"
+        reason = "tests need a starting instant"
     )]
 
     use super::*;
@@ -223,12 +230,12 @@ mod tests {
         }
     }
 
-    /// The pulls that may ask for a piece now.
+    /// Returns the pulls that may request a piece now.
     fn told(intake: &mut Intake<u8>) -> Vec<u8> {
         std::iter::from_fn(|| intake.poll_room()).collect()
     }
 
-    /// All places are taken, for pieces of so many bytes, and pulls wait that need as many.
+    /// Returns an intake whose slots are all taken for pieces of `bytes`, with `waiting` queued.
     fn crowded(bytes: u32, waiting: impl IntoIterator<Item = u8>) -> Intake<u8> {
         let mut intake = Intake::default();
         assert!(taken(&mut intake, bytes) > 0);
@@ -276,7 +283,7 @@ mod tests {
         assert!(waits(&mut intake), "of the other");
         assert!(intake.take(1) && !waits(&mut intake));
         intake.leave(&1);
-        // One that is taken before anybody waits is not told of.
+        // A slot that is taken before any pull waits is not announced.
         intake.release(1);
         assert!(told(&mut intake).is_empty() && intake.take(1) && !waits(&mut intake));
     }

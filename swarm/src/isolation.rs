@@ -1,10 +1,12 @@
-//! Whether it is this node that fails rather than the others.
+//! Detects when this node is failing rather than its peers.
 //!
-//! Who reaches none of several others in a row has a bad link, a firewall in its way or another version, and every further
-//! try costs its clients time: such a node isolates itself, which means that it asks the registry alone, and tries the
-//! others again after a while. One answer of anybody ends that.
+//! A node that fails to reach several members in a row has a bad link, is behind a firewall or runs
+//! a different version. Every further attempt delays its clients. The node therefore isolates
+//! itself: it uses only the registry, and retries its peers after a backoff. A response from any
+//! member ends the isolation.
 //!
-//! Not here: which peer is avoided by whom ([`crate::task`]), and what others hold against it ([`crate::home`]).
+//! [`crate::task`] decides which individual peers to avoid, and [`crate::home`] handles complaints
+//! about them.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -14,31 +16,32 @@ use darter_tracker::NodeId;
 use crate::backoff::backoff;
 use crate::times;
 
-/// So many members have to fail one after the other; where there are fewer, all of them.
+/// Members that must fail in a row to trigger isolation. In a smaller cluster, all of them must
+/// fail.
 pub const FAILED_MEMBERS: usize = 5;
 
-/// One member that fails says nothing about this node, even if there is no other.
+/// A single failing member proves nothing about this node, even if it is the only other one.
 const FAILED_MEMBERS_MIN: usize = 2;
 
-/// One node's judgement of itself.
+/// A node's isolation state.
 #[derive(Clone, Debug, Default)]
 pub struct Isolation {
-    /// Who has failed since somebody answered last.
+    /// Members that have failed since the last response.
     failed: BTreeSet<NodeId>,
     until: Option<Instant>,
-    /// Terms since somebody answered last.
+    /// Isolation periods since the last response.
     terms: u32,
 }
 
 impl Isolation {
-    /// A member did not answer, or could not be reached. `others` is how many there are beside this node. Tells whether the
-    /// node isolates itself because of it.
+    /// Records that a member was unreachable or did not respond, and returns whether this starts an
+    /// isolation. `others` is the number of members besides this node.
     pub fn failed(&mut self, member: NodeId, others: usize, now: Instant) -> bool {
         if self.is_isolated(now) {
             return false;
         }
         self.failed.insert(member);
-        // After a term one failure more shows that nothing has changed.
+        // After an isolation period, one more failure shows that nothing has changed.
         let enough = if self.terms > 0 {
             1
         } else {
@@ -53,18 +56,18 @@ impl Isolation {
         true
     }
 
-    /// A member answered. Tells whether it is the first since an isolation.
+    /// Records a response and returns whether it is the first since an isolation.
     pub fn answered(&mut self) -> bool {
         std::mem::take(self).terms > 0
     }
 
-    /// When the present term ends, or the last one has ended, if nobody has answered since.
+    /// The end of the current or latest isolation period, unless a member has responded since.
     #[must_use]
     pub fn until(&self) -> Option<Instant> {
         self.until
     }
 
-    /// Whether nobody but the registry is to be asked.
+    /// Whether the node should use only the registry.
     #[must_use]
     pub fn is_isolated(&self, now: Instant) -> bool {
         self.until.is_some_and(|until| now < until)
@@ -73,7 +76,7 @@ impl Isolation {
 
 #[cfg(test)]
 mod tests {
-    // A test needs some instant to start at.
+    // Tests need a starting instant.
     #![allow(clippy::disallowed_methods)]
 
     use std::time::Duration;

@@ -1,8 +1,8 @@
-//! How many pieces could leave while an answer is on its way. So many more have to be under way, or links are idle meanwhile: on
-//! fast links and over long ways.
+//! Estimates how many pieces could be sent during one round trip. That many more must be in flight
+//! to keep fast or long links busy.
 //!
-//! What is measured is how long each peer takes to say what it wants on its turn. That decides as well how many more pieces may be on
-//! their way to this node ([`crate::intake`]): most members send and receive.
+//! The estimate is based on how long peers take to respond to a turn. It also sets the number of
+//! extra download slots ([`crate::intake`]), since most members both send and receive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,24 +11,25 @@ use darter_tracker::NodeId;
 
 use crate::tuning::SAMPLES;
 
-/// Peers that are remembered, more than have turns within some seconds; with one more all are forgotten.
+/// Limit on tracked peers, more than get turns within a few seconds. Exceeding it clears all
+/// samples.
 const PEERS_MAX: usize = 256;
 
-/// What is known of it.
+/// Latency and throughput samples of uploads.
 #[derive(Debug)]
 pub(crate) struct Lag {
-    /// Pieces under way beyond the usual number, at most.
+    /// Limit on extra pieces in flight.
     most: usize,
-    /// The quickest answer of each peer. Others waited for something else as well: for processors, and in the queue before a busy
-    /// link, which is longer the more pieces are under way.
+    /// Each peer's fastest response. Slower ones include waiting for the CPU and queueing at a busy
+    /// link, which grows with the number of pieces in flight.
     quickest: BTreeMap<NodeId, Duration>,
     answers: usize,
-    /// How long it takes from one piece that has left to the next.
+    /// Average interval between two completed uploads.
     between: Duration,
 }
 
 impl Lag {
-    /// Nothing is known, and there are never more than `most` beyond the usual number.
+    /// Creates an estimator that allows at most `most` extra pieces.
     pub(crate) fn new(most: usize) -> Self {
         Self {
             most,
@@ -38,7 +39,7 @@ impl Lag {
         }
     }
 
-    /// A peer has taken its turn this long after it was offered.
+    /// Records the delay between offering a turn and the peer taking it.
     pub(crate) fn answered(&mut self, peer: NodeId, after: Duration) {
         if self.quickest.len() >= PEERS_MAX && !self.quickest.contains_key(&peer) {
             self.quickest.clear();
@@ -49,7 +50,7 @@ impl Lag {
         self.answers = self.answers.saturating_add(1);
     }
 
-    /// A piece has left in this time, while this number left at a time.
+    /// Records the duration of an upload that was one `of` several concurrent ones.
     pub(crate) fn gave(&mut self, took: Duration, of: usize) {
         let between = took / u32::try_from(of.max(1)).unwrap_or(u32::MAX);
         self.between = if self.between.is_zero() {
@@ -59,19 +60,20 @@ impl Lag {
         };
     }
 
-    /// Pieces that may leave beyond the usual number.
+    /// The number of extra upload slots.
     pub(crate) fn more(&self) -> usize {
         more(self.answer(), self.between).min(self.most)
     }
 
-    /// Turns to be offered beyond the usual number.
+    /// The number of extra turns to offer.
     pub(crate) fn turns(&self) -> usize {
-        // One where an answer takes a quarter of the time between two pieces: it may come late.
+        // Add one as soon as a response takes a quarter of the piece interval, since it may be
+        // late.
         ((meanwhile(self.answer(), self.between) + 0.25).round() as usize).min(self.more())
     }
 
-    /// How long an answer takes, zero if that is not known: that of the median peer, so that neither one next door nor one far away
-    /// speaks for all.
+    /// The response time of the median peer, or zero if unknown. The median keeps one very near or
+    /// very distant peer from dominating.
     pub(crate) fn answer(&self) -> Duration {
         if self.answers < SAMPLES {
             return Duration::ZERO;
@@ -82,13 +84,14 @@ impl Lag {
     }
 }
 
-/// Pieces that may be under way beyond the usual number where an answer takes so long, and it is so long from one piece to the next:
-/// two for each that could have gone meanwhile, since a slot also waits for the word that all has come.
+/// Returns the extra pieces allowed in flight for a response time and a piece interval. The result
+/// is two for each piece that fits in the response time, because a slot also waits for the
+/// acknowledgement.
 pub(crate) fn more(answer: Duration, between: Duration) -> usize {
     (meanwhile(answer, between) * 2.0).round() as usize
 }
 
-/// Pieces that could go until an answer is there.
+/// The number of pieces that fit in one response time.
 fn meanwhile(answer: Duration, between: Duration) -> f64 {
     if between.is_zero() {
         0.0

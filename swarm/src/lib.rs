@@ -1,14 +1,20 @@
-//! The core that decides and touches nothing: no sockets, files, clocks, randomness or `async` inside.
+//! The sans-IO core of the swarm. It uses no sockets, files, clocks, entropy or `async`.
 //!
-//! Inputs are `handle_*(event, now)` and plain calls, outputs are `poll_*` and return values; random seeds are handed
-//! in; only ordered maps are used. So the same code runs in the agent and, thousands of times on one thread under a
-//! virtual clock, in the simulator.
+//! Inputs are `handle_*(event, now)` and plain calls. Outputs are `poll_*` and return values. The
+//! caller supplies random seeds, and all maps are ordered. The same code therefore runs in the
+//! agent and in the simulator, which runs thousands of nodes on one thread with a virtual clock.
 //!
-//! [`identity`] holds the keys, [`membership`] knows who is there, [`holdings`] who has what, [`rendezvous`] says who is home of
-//! a task, [`home`] is that role, [`tags`] keeps what tags mean, [`task`] is the downloader, [`pull`] that and its sessions,
-//! [`isolation`] tells whether it is this node that fails, [`upload`] decides whom to serve, [`intake`] how much may be on its
-//! way, [`ahead`] when a layer is begun before it is asked for, [`liveness`] who answers, [`wire`] is what peers say to each
-//! other, [`times`] and [`tuning`] have the numbers by which all this is decided. [`node`] is a whole node of these parts.
+//! - [`identity`] holds the keys, [`membership`] tracks the members, and [`holdings`] tracks their
+//!   tasks.
+//! - [`rendezvous`] picks the home of a task, [`home`] implements that role, and [`tags`] caches
+//!   resolved tags.
+//! - [`task`] is the downloader, and [`pull`] adds its sessions.
+//! - [`upload`] schedules uploads, [`intake`] limits downloads, and [`ahead`] prefetches layers.
+//! - [`liveness`] tracks which members respond, and [`isolation`] detects that this node is the one
+//!   failing.
+//! - [`wire`] defines the messages between peers.
+//! - [`times`] and [`tuning`] hold the parameters.
+//! - [`node`] assembles these parts into a whole node.
 
 pub mod ahead;
 pub mod holdings;

@@ -1,4 +1,4 @@
-//! Who answers this node, who is alive, and whether this node stood still itself.
+//! Tracks unresponsive members, signs of life, and stalls of this node.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use darter_tracker::NodeId;
 
 use crate::times;
 
-/// The members that did not answer a call lately, no more than there are members.
+/// The members that recently failed to answer a call. Bounded by the cluster size.
 #[derive(Debug, Default)]
 pub struct Silence {
     members: BTreeMap<NodeId, Silent>,
@@ -16,13 +16,14 @@ pub struct Silence {
 #[derive(Debug)]
 struct Silent {
     until: Instant,
-    /// Packets that had come from it, if none came in answer to the call.
+    /// The member's packet count, if no packet arrived after the call.
     received: Option<u64>,
 }
 
 impl Silence {
-    /// `member` did not answer a call. `received` is the number of packets that had come from it when it was called, if none has come
-    /// since: one more shows that it was late and not dead.
+    /// Records that `member` did not answer a call. `received` is its packet count at the time of
+    /// the call, if no packet has arrived since. One more packet then shows that it was slow rather
+    /// than dead.
     pub fn begin(&mut self, member: NodeId, received: Option<u64>, now: Instant) {
         self.members.retain(|_, silent| now < silent.until);
         self.members.insert(
@@ -34,12 +35,12 @@ impl Silence {
         );
     }
 
-    /// `member` has answered a call.
+    /// Records that `member` answered a call.
     pub fn end(&mut self, member: NodeId) {
         self.members.remove(&member);
     }
 
-    /// Whether `member` is to be left out. `received` counts the packets that have come from a member.
+    /// Whether `member` should be skipped. `received` returns a member's packet count.
     #[must_use]
     pub fn has(&self, member: NodeId, received: impl Fn(NodeId) -> u64, now: Instant) -> bool {
         self.members.get(&member).is_some_and(|silent| {
@@ -51,16 +52,16 @@ impl Silence {
     }
 }
 
-/// Who is alive: packets come from it, if only acknowledgements.
+/// Detects signs of life from packet counts. Acknowledgements count too.
 #[derive(Debug, Default)]
 pub struct Packets {
-    /// How many had come from each member that was asked about last.
+    /// The packet count of each member in the previous query.
     received: BTreeMap<NodeId, u64>,
 }
 
 impl Packets {
-    /// Those of `members` from which something has come since the last call, if they were among them then. `received` counts the
-    /// packets that have come from a member.
+    /// Returns the `members` that have sent packets since the previous call, provided that call
+    /// listed them too. `received` returns a member's packet count.
     pub fn since(
         &mut self,
         members: impl IntoIterator<Item = NodeId>,
@@ -82,25 +83,26 @@ impl Packets {
     }
 }
 
-/// Whether this node was awake. While it was held up (frozen, paused, starved of CPU) nobody who kept silent has failed.
+/// Detects stalls of this node (frozen, paused or starved of CPU). A peer's silence during a stall
+/// is not a failure.
 #[derive(Clone, Debug, Default)]
 pub struct Awake {
-    /// When this node wants to wake up next.
+    /// The next planned wake-up.
     due: Option<Instant>,
     grace_until: Option<Instant>,
     stalled_until: Option<Instant>,
 }
 
 impl Awake {
-    /// This node does something: whatever is the first thing to happen after it was held up shows it.
+    /// Records activity. The first event after a stall reveals it by being late.
     pub fn wake(&mut self, now: Instant) {
         let late = self
             .due
             .take()
             .map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
         if late >= times::GONE {
-            // The others have turned away from it meanwhile, and its connections are dead. Until it has met them again it knows of nobody
-            // who has what its readers wait for.
+            // Peers have given up on this node in the meantime, and its connections are dead. Until
+            // it reconnects, it knows no holder of the pieces that its readers need.
             self.stalled_until = Some(now + times::GONE);
         }
         if late > times::PULSE {
@@ -111,18 +113,18 @@ impl Awake {
         }
     }
 
-    /// This node will do something by `until` at the latest.
+    /// Records that this node will wake by `until` at the latest.
     pub fn sleep(&mut self, until: Instant) {
         self.due = Some(until);
     }
 
-    /// Until when the silence of others is not judged, if that is not over.
+    /// The end of the current grace period, during which silence is not judged.
     #[must_use]
     pub fn grace(&self, now: Instant) -> Option<Instant> {
         self.grace_until.filter(|until| now < *until)
     }
 
-    /// Whether this node stood still a moment ago.
+    /// Whether this node has just stalled.
     #[must_use]
     pub fn stood_still(&self, now: Instant) -> bool {
         self.stalled_until.is_some_and(|until| now < until)
@@ -133,7 +135,7 @@ impl Awake {
 mod tests {
     #![allow(
         clippy::disallowed_methods,
-        reason = "a test needs some instant to start at"
+        reason = "tests need a starting instant"
     )]
 
     use super::*;

@@ -1,19 +1,24 @@
-//! Who is in the cluster, and the events that reach everybody: SWIM (foca) behind sealed datagrams.
+//! Cluster membership and event broadcast: SWIM (foca) over sealed datagrams.
 //!
-//! Sans-IO: datagrams, timers and wishes go in with `now`, datagrams, deadlines and news come out of `poll_*`.
-//! Randomness is handed in, so the same seed gives the same run.
+//! The module is sans-IO. Datagrams, timers and commands go in with `now`. Datagrams, deadlines and
+//! events come out of `poll_*`. The caller supplies the randomness, so the same seed gives the same
+//! run.
 //!
-//! - `datagrams` come and go; [`seal`] opens and seals them, [`replay`] is its window per sender.
-//! - `identity` is who a member is, `config` how eagerly members probe and talk, `timers` what is due when.
-//! - `relay` decides which events are believed and passed on.
-//! - `seek` decides when to ask whom for members, so that nobody stays alone and the halves of a split meet.
-//! - `compare` finds what two members know differently, so that what SWIM has missed does not stay wrong.
-//! - `hearsay` doubts that somebody is dead who has come back before.
-//! - `places` decides how many members are kept, `paths` who can be spoken to.
-//! - `rejoin` decides under which epoch a member comes back that was declared dead, `farewell` how one leaves.
+//! - `datagrams` sends and receives, [`seal`] encrypts and decrypts, and [`replay`] is the
+//!   per-sender replay window.
+//! - `identity` describes a member, `config` holds the SWIM settings, and `timers` queues
+//!   deadlines.
+//! - `relay` decides which events are accepted and forwarded.
+//! - `seek` schedules announcements, so that lone members join and partitions heal.
+//! - `compare` repairs the differences between views that SWIM has missed.
+//! - `hearsay` delays reports of the death of a member that has returned before.
+//! - `places` limits the number of members, and `paths` tracks which are reachable.
+//! - `rejoin` picks a new epoch after this member is declared dead, and `farewell` announces a
+//!   departure.
 //!
-//! What a peer says is believed if it holds the cluster's secret: it can disturb gossip, but not corrupt blobs. Not here:
-//! sockets, discovery, who has which task ([`crate::holdings`]), who may publish what.
+//! Any peer that holds the cluster secret is trusted. It can disturb gossip but cannot corrupt
+//! blobs. Sockets, discovery, task holders ([`crate::holdings`]) and publishing policy are handled
+//! elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -63,58 +68,60 @@ use seal::Outcome;
 use seek::Seek;
 use timers::Timers;
 
-/// Events waiting to be sent, above which foreign ones are no longer passed on.
+/// Backlog at which other members' events are no longer forwarded.
 const RELAY_BACKLOG_MAX: usize = 512;
-/// Events waiting to be sent, above which own ones are refused.
+/// Backlog at which this member's own events are refused.
 const PUBLISH_BACKLOG_MAX: usize = 1024;
-/// Known members that are asked, beside the seeds, by one that hears from nobody.
+/// Known members that a disconnected member announces itself to, in addition to the seeds.
 const ANNOUNCE_TO_KNOWN: usize = 3;
 
-/// The first byte of a plaintext: whose message it is.
+/// The first byte of a plaintext selects the protocol.
 const SWIM: u8 = 0;
 const COMPARISON: u8 = 1;
-/// What a message may have after that byte so that the sealed datagram fits.
+/// The largest message that fits in a sealed datagram after that byte.
 const MESSAGE_BYTES_MAX: usize = seal::PLAINTEXT_BYTES_MAX - 1;
-/// Beside the members themselves: which message it is, and their length.
+/// Overhead of a member list: the message tag and the length.
 const TOLD_OVERHEAD_BYTES: usize = 4;
 
-/// News for the owner.
+/// A membership change or gossip event for the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipEvent {
     /// A member is alive, or has changed its epoch.
     Up(Member),
-    /// A member has left or died. Its promises are void.
+    /// A member has left or died. Its commitments are void.
     Down(NodeId),
-    /// Another member said this; signed, and newer than what it said before on the subject.
+    /// Another member's event. It is verified and newer than that member's previous event on the
+    /// subject.
     Event(SignedEvent),
-    /// Somebody answers: this member is part of a cluster.
+    /// Another member responded, so this member is part of a cluster.
     Joined,
-    /// Nobody is known to be alive.
+    /// No other member is known to be alive.
     Alone,
-    /// This member was declared dead, or its address was claimed by another, and is back under a new epoch.
+    /// This member has rejoined under a new epoch, after it was declared dead or another member
+    /// claimed its address.
     Rejoined {
         /// The new epoch.
         epoch: u64,
     },
-    /// This member has told the others of another zone, has another address, or reaches others in other ways.
+    /// This member's zone, address or address families have changed.
     Moved,
 }
 
-/// Why a membership cannot begin.
+/// A failure to start the membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
     /// The crypto library refused the key.
-    #[error("no key could be made for sealing datagrams")]
+    #[error("cannot create the key for sealing datagrams")]
     Key,
 }
 
-/// Why an event was not published. Nothing was sent.
+/// A failure to publish an event. Nothing was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
-    /// The event is longer than [`EVENT_BYTES_MAX`]; the caller's mistake.
+    /// The event is longer than [`EVENT_BYTES_MAX`]. This is a bug in the caller.
     #[error("the event is too long")]
     TooLong,
-    /// Too many events are waiting to be sent; may be tried again.
+    /// Too many events are queued. A later retry may succeed.
     #[error("too many events are waiting")]
     Backlog,
     /// This member is leaving.
@@ -138,17 +145,17 @@ pub struct Membership {
     accepted: Accepted,
     events: VecDeque<MembershipEvent>,
     sequence: u64,
-    /// Whether somebody has answered under the present identity.
+    /// Whether any member has responded to the current identity.
     joined: bool,
     rejoin: Rejoin,
     farewell: Farewell,
-    /// When it was last said that there are too many members.
+    /// When the member limit was last logged.
     warned: Option<Instant>,
 }
 
 impl Membership {
-    /// A member that knows nobody. `me.epoch` must be higher than that of any earlier run at this address, as far as
-    /// known, and `me.id` is `node`'s.
+    /// Creates a member with an empty view. `me.epoch` must exceed that of every known earlier run
+    /// at this address. `me.id` is taken from `node`.
     ///
     /// # Errors
     /// Only if the crypto library fails.
@@ -194,19 +201,19 @@ impl Membership {
         })
     }
 
-    /// This member, under its present epoch.
+    /// This member, with its current epoch.
     #[must_use]
     pub fn me(&self) -> &Member {
         &self.me
     }
 
-    /// The others that are alive.
+    /// The other live members.
     #[must_use]
     pub fn members(&self) -> &BTreeMap<NodeId, Member> {
         &self.members
     }
 
-    /// This member and the others that are alive, each at the address where this host reaches it.
+    /// This member and the other live members, each with the address at which this host reaches it.
     #[must_use]
     pub fn roster(&self) -> Roster {
         let members = self
@@ -220,28 +227,29 @@ impl Membership {
         }
     }
 
-    /// In which address families this host reaches others; both, until this is called. It never judges whom it cannot speak to.
+    /// Sets the address families that this host can use. The default is both. Members that it
+    /// cannot reach are never judged.
     pub fn set_families(&mut self, families: Families) {
         if std::mem::replace(&mut self.paths.families, families) != families {
             self.events.push_back(MembershipEvent::Moved);
         }
     }
 
-    /// Replaces the addresses to ask for the cluster. Asks at once if this member is alone.
+    /// Replaces the seed addresses. A member that is alone contacts them immediately.
     pub fn set_seeds(&mut self, seeds: BTreeSet<SocketAddr>, now: Instant) {
         self.seek.set_seeds(seeds, self.joined, now, &mut self.rng);
     }
 
-    /// Asks the member that gossips at `address` for others, and so joins its cluster.
+    /// Announces this member to the gossip `address` in order to join its cluster.
     pub fn announce(&mut self, address: SocketAddr, now: Instant) {
         let result = self.foca.announce(Identity::at(address), &mut self.runtime);
         self.settle(now, result);
     }
 
-    /// Says something to everybody, and returns it as the others will hear it.
+    /// Broadcasts an event and returns it in signed form.
     ///
     /// # Errors
-    /// If it is too long, too much is waiting already, or this member is leaving.
+    /// Fails if the event is too long, the backlog is full, or this member is leaving.
     pub fn publish(&mut self, body: EventBody) -> Result<SignedEvent, PublishError> {
         if self.farewell.has_begun() {
             return Err(PublishError::Leaving);
@@ -265,7 +273,7 @@ impl Membership {
         Ok(signed)
     }
 
-    /// Tells the others that this member stands in another zone than it has said. To them it is the same member under a new epoch.
+    /// Announces a new zone. Other members see the same member under a new epoch.
     pub fn set_zone(&mut self, zone: u16, now: Instant) {
         if zone != self.me.zone && !self.farewell.has_begun() {
             self.me.zone = zone;
@@ -274,7 +282,8 @@ impl Membership {
         }
     }
 
-    /// Takes another address, at which others reach this member. To them it is another member; so this is for one that is alone.
+    /// Changes the advertised address. Other members would see a different member, so use this only
+    /// while alone.
     pub fn set_address(&mut self, ip: IpAddr, now: Instant) {
         if ip != self.me.gossip.ip() && !self.farewell.has_begun() {
             self.me.gossip.set_ip(ip);
@@ -285,7 +294,8 @@ impl Membership {
         }
     }
 
-    /// Tells the others that this member goes. Keep driving it for half a second, so that they hear it.
+    /// Announces this member's departure. Keep polling for half a second so that the message gets
+    /// out.
     pub fn leave(&mut self, now: Instant) {
         if self.farewell.has_begun() {
             return;
@@ -296,10 +306,10 @@ impl Membership {
         self.settle(now, result);
     }
 
-    /// Takes a datagram in. `from` is only where an answer goes, never who speaks.
+    /// Handles a received datagram. `from` is used only as a return address, never as an identity.
     ///
     /// # Errors
-    /// Says why it was dropped; nothing changed then.
+    /// Returns the reason for dropping the datagram. No state has changed in that case.
     pub fn handle_datagram(
         &mut self,
         from: SocketAddr,
@@ -357,7 +367,8 @@ impl Membership {
             Some(paths::only(plaintext, reached).ok()?)
         };
         let plaintext = spoken_to.as_deref().unwrap_or(plaintext);
-        // Before foca tells the sender that it is dead: otherwise it would guess an epoch.
+        // Do this before foca reports the sender as dead, or the sender would have to guess an
+        // epoch.
         self.tell_epoch(from, &header.src);
         let redirected = if rest.is_empty() {
             self.redirect(header)
@@ -374,7 +385,7 @@ impl Membership {
         read.then_some(())
     }
 
-    /// Answers a digest, and takes in what was told. Nothing is compared any more by one that leaves.
+    /// Answers a digest or merges a member list. A leaving member ignores digests.
     fn handle_comparison(&mut self, from: SocketAddr, message: &[u8], now: Instant) -> Option<()> {
         let (comparison, []) = postcard::take_from_bytes(message).ok()? else {
             return None;
@@ -410,11 +421,11 @@ impl Membership {
     fn compare(&mut self, to: SocketAddr, said: &Comparison) {
         match postcard::to_extend(said, vec![COMPARISON]) {
             Ok(plaintext) => self.datagrams.send(to, &plaintext),
-            Err(error) => tracing::warn!(%error, "a comparison could not be written"),
+            Err(error) => tracing::warn!(%error, "cannot encode a comparison"),
         }
     }
 
-    /// What is known of all members, dead ones and this one included.
+    /// All known members, including dead ones and this one.
     fn known(&self) -> Vec<foca::Member<Identity>> {
         let me = foca::Member::alive(Identity::of(&self.me));
         self.foca
@@ -424,8 +435,8 @@ impl Membership {
             .collect()
     }
 
-    /// A newcomer may know a seed by another address than the one that the seed advertises: a service's, or one of the other family.
-    /// foca would ignore its question, so the address is replaced by this member's.
+    /// Rewrites the destination of an announcement to this member. A newcomer may know a seed by a
+    /// service address or one of the other family, and foca would ignore such an announcement.
     fn redirect(&self, mut header: Header<Identity>) -> Option<Vec<u8>> {
         if header.message != Message::Announce || !header.dst.is_anonymous() {
             return None;
@@ -436,8 +447,9 @@ impl Membership {
         Some(redirected)
     }
 
-    /// foca ignores a member whose address is known with a higher epoch, since it takes it for a former process. If the member's clock
-    /// went back, it is none: it is told which epoch it has to exceed.
+    /// Sends a member the epoch that it must exceed. foca treats a member as a former process, and
+    /// ignores it, if its address is known with a higher epoch. That is wrong if the member's clock
+    /// was set back.
     fn tell_epoch(&mut self, to: SocketAddr, speaker: &Identity) {
         let at_address = |known: &&foca::Member<Identity>| {
             foca::Identity::addr(known.id()) == foca::Identity::addr(speaker)
@@ -452,7 +464,8 @@ impl Membership {
         }
     }
 
-    /// Does what is due. Call it when [`Self::poll_timeout`] says so; too early is harmless.
+    /// Runs the timers that are due. Call this at [`Self::poll_timeout`]. Calling it early is
+    /// harmless.
     pub fn handle_timer(&mut self, now: Instant) {
         while let Some(timer) = self.timers.pop(now) {
             if self.is_moot(&timer) {
@@ -476,14 +489,14 @@ impl Membership {
         }
     }
 
-    /// Where to send what.
+    /// Returns the next datagram and its destination.
     pub fn poll_transmit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         self.datagrams
             .poll()
             .map(|(to, datagram)| (self.paths.to(to), datagram))
     }
 
-    /// When [`Self::handle_timer`] has something to do.
+    /// The next deadline for [`Self::handle_timer`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let seek = self.seek.due().filter(|_| !self.farewell.has_begun());
@@ -499,13 +512,13 @@ impl Membership {
         .min()
     }
 
-    /// What happened.
+    /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<MembershipEvent> {
         self.events.pop_front()
     }
 
-    /// foca would declare a member down although it has refuted the suspicion, find that it cannot, and yet tell the
-    /// living member that it is dead, which then rejoins for nothing.
+    /// Whether `timer` belongs to a refuted suspicion. foca would fail to mark the member down but
+    /// still notify it of its death, causing a needless rejoin.
     fn is_moot(&self, timer: &Timer<Identity>) -> bool {
         let Timer::ChangeSuspectToDown {
             member_id,
@@ -522,7 +535,7 @@ impl Membership {
         })
     }
 
-    /// Carries out what foca decided in one call.
+    /// Drains the output of one foca call.
     fn settle(&mut self, now: Instant, result: Result<(), foca::Error>) {
         if let Err(error) = result {
             tracing::trace!(%error, "foca");
@@ -563,13 +576,13 @@ impl Membership {
                 self.joined = false;
                 self.plan_rejoin(now);
             }
-            // Only foca's own renewals cause this, and identities here do not renew themselves.
+            // Only foca's automatic renewal causes this, and it is disabled for these identities.
             OwnedNotification::Rejoin(_) => {}
         }
     }
 
     fn up(&mut self, member: Member) {
-        // Two addresses under one name, or ours under another's address: one of them lies, and the first one stays.
+        // One id at two addresses, or our id at another address, is a lie. Keep the first.
         let taken = self
             .members
             .get(&member.id)
@@ -597,7 +610,8 @@ impl Membership {
         }
     }
 
-    /// A restarted member takes its old self's place; one that only changed its epoch stays, or is back.
+    /// Replaces a restarted member's old identity. A member that only changed its epoch stays or
+    /// returns.
     fn rename(&mut self, old: &Member, new: Member, now: Instant) {
         let known = self
             .members
@@ -610,7 +624,7 @@ impl Membership {
             self.down(old, now);
         }
         self.up(new);
-        // It may be said to be dead under its new epoch before it could say that it lives.
+        // The new epoch may be reported dead before the member could announce it.
         let dead = |member: &foca::Member<Identity>| {
             member.state() == State::Down && member.id().node == new.id
         };
@@ -619,7 +633,8 @@ impl Membership {
         }
     }
 
-    /// Another identity at our own address with a higher epoch would make the others ignore us: outdo it.
+    /// Plans a rejoin if another identity claims our address with a higher epoch, since other
+    /// members would then ignore us.
     fn defend_address(&mut self, now: Instant) {
         if self.rejoin.due().is_none()
             && self
@@ -630,7 +645,7 @@ impl Membership {
         }
     }
 
-    /// The epoch of whoever else claims this address.
+    /// The highest epoch of any other identity that claims this address.
     fn heard_epoch(&self) -> Option<u64> {
         let claims = self.foca.iter_membership_state().map(foca::Member::id);
         claims
@@ -652,7 +667,7 @@ impl Membership {
         });
     }
 
-    /// Takes a new epoch, under which the others hear anew who this member is.
+    /// Moves to a new epoch, which spreads this member's identity again.
     fn renew(&mut self, now: Instant) {
         self.me.epoch = self
             .rejoin

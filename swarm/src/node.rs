@@ -1,14 +1,17 @@
-//! What a node does with its parts: it hands what it hears to its home, its pulls and its uploads, and says what follows.
+//! A complete node. It dispatches events to its home, pulls and uploads, and collects their output.
 //!
-//! [`Node`] is driven by whoever moves messages and bytes and knows the time and the members:
+//! The caller of [`Node`] transports messages and bytes, and supplies the time and the membership:
 //!
 //! ```text
-//! loop { event -> node.handle_*(.., now); while let Some(output) = node.poll_output() { carry out }; sleep until node.wake() }
+//! loop {
+//!     event -> node.handle_*(.., now);
+//!     while let Some(output) = node.poll_output() { carry out }
+//!     sleep until node.wake()
+//! }
 //! ```
 //!
-//! The simulator and the scenes of loss do. An agent drives the same parts, each in a task of its own.
-//!
-//! Not here: bytes, links, registries, and what clients read.
+//! The simulator and the packet loss tests use it. An agent runs the same parts, each in its own
+//! async task. Bytes, links, registries and client reads are left to the caller.
 
 mod give;
 mod message;
@@ -32,7 +35,7 @@ use crate::wire::{Call, Offer, Reply};
 use give::Turn;
 pub use message::{Message, Output};
 
-/// A node and the tasks that it is getting.
+/// A node and its pulls.
 #[derive(Debug)]
 pub struct Node {
     id: NodeId,
@@ -41,39 +44,39 @@ pub struct Node {
     uploads: Uploads,
     turns: BTreeMap<Ticket, Turn>,
     intake: Intake<usize>,
-    /// In the order in which they began.
+    /// In start order.
     pulls: Vec<Getting>,
-    /// What it has of tasks that it is not getting.
+    /// Pieces held of tasks that are not being pulled.
     kept: BTreeMap<TaskId, (Geometry, Bitmap)>,
     silence: Silence,
-    /// The number of the last call or offer.
+    /// The sequence number of the last call or offer.
     asked: u64,
     outputs: VecDeque<Output>,
 }
 
-/// A pull, and what it has under way.
+/// A pull and its outstanding requests.
 #[derive(Debug)]
 struct Getting {
     pull: Pull,
-    /// Calls and offers that are not answered.
+    /// Unanswered calls and offers.
     open: BTreeMap<u64, Open>,
-    /// Pieces that are to come, and from whom.
+    /// Pieces in flight, with their senders.
     places: BTreeSet<(NodeId, PieceIndex)>,
     unshared: Unshared,
-    /// Runs of which the other pulls know.
+    /// The run count last reported to the other pulls.
     fetching: usize,
     wake: Instant,
 }
 
 #[derive(Debug)]
 enum Open {
-    /// A call, and the lease that it named.
+    /// A call, with the lease that it reports on.
     Call(Option<LeaseId>),
     Offer,
 }
 
 impl Node {
-    /// A node that does nothing yet. `seed` feeds its home's choices.
+    /// Creates an idle node. `seed` seeds its home's random choices.
     #[must_use]
     pub fn new(id: NodeId, tuning: Tuning, seed: u64) -> Self {
         let mut home = Home::new(id, seed);
@@ -93,40 +96,40 @@ impl Node {
         }
     }
 
-    /// Its name.
+    /// The node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// Its part as a home, which is to be told of the members, and what they hold.
+    /// The node's home role. The caller must supply it with the members and their holdings.
     pub fn home(&mut self) -> &mut Home {
         &mut self.home
     }
 
-    /// Whom it serves.
+    /// The upload scheduler.
     #[must_use]
     pub fn uploads(&self) -> &Uploads {
         &self.uploads
     }
 
-    /// A task that it is getting, or has.
+    /// Returns the task of a running or finished pull.
     #[must_use]
     pub fn task(&self, id: &TaskId) -> Option<&Task> {
         Some(self.at(self.find(id)?))
     }
 
-    /// All of them, in the order in which they began.
+    /// All tasks, in start order.
     pub fn tasks(&self) -> impl Iterator<Item = &Task> {
         self.pulls.iter().map(|getting| &getting.pull.task)
     }
 
-    /// The next thing to do.
+    /// Returns the next output.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When to call [`Self::handle_timeout`] if nothing happens before; `None` while there is no task.
+    /// The next deadline for [`Self::handle_timeout`], or `None` if there is no task.
     #[must_use]
     pub fn wake(&self) -> Option<Instant> {
         self.pulls.iter().map(|pull| pull.wake).min()
@@ -134,8 +137,8 @@ impl Node {
 
     // === tasks ===
 
-    /// Begins to get a task of which it holds `have`. `ranked` are the members in rank that are not known to be down. `seed` feeds the
-    /// tie-breaks.
+    /// Starts pulling a task of which the node holds `have`. `ranked` lists the members that are
+    /// not known to be down, in rank order. `seed` seeds the tie-breaks.
     pub fn begin(
         &mut self,
         (id, geometry): (TaskId, Geometry),
@@ -160,19 +163,19 @@ impl Node {
         });
     }
 
-    /// Has some or all of a task that it is not getting, for others.
+    /// Makes pieces available to peers without pulling their task.
     pub fn keep(&mut self, (id, geometry): (TaskId, Geometry), have: Bitmap) {
         self.kept.insert(id, (geometry, have));
     }
 
-    /// Lets a task know of something that concerns nothing else of this node: its registry and its readers.
+    /// Delivers an event that concerns only one task, such as one from its registry or readers.
     pub fn tell(&mut self, id: &TaskId, now: Instant, tell: impl FnOnce(&mut Task)) {
         if let Some(pull) = self.find(id) {
             self.with(pull, now, |pull| tell(&mut pull.task));
         }
     }
 
-    /// Members have come or gone; `ranked` are those in rank for a task now.
+    /// Handles a membership change. `ranked` is the task's new rank order.
     pub fn handle_members(
         &mut self,
         id: &TaskId,
@@ -186,7 +189,7 @@ impl Node {
         self.with(pull, now, |pull| pull.handle_members(homes, is_member, now));
     }
 
-    /// Time has passed.
+    /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Instant) {
         for pull in 0..self.pulls.len() {
             if self.pulls[pull].wake <= now {
@@ -195,7 +198,8 @@ impl Node {
         }
     }
 
-    /// To be called every [`crate::times::PULSE`]. `alive` tells from whom something has come.
+    /// Call this every [`crate::times::PULSE`]. `alive` returns whether a member has shown a sign
+    /// of life.
     pub fn handle_pulse(&mut self, alive: impl Fn(NodeId) -> bool, now: Instant) {
         for pull in 0..self.pulls.len() {
             self.pulls[pull].pull.handle_pulse(
@@ -214,8 +218,8 @@ impl Node {
         self.home.handle_pulse(watched, now);
     }
 
-    /// Lets its home tell other homes what it has to tell, after a call and with each pulse. `rank` gives the members in rank for
-    /// a task, without this one.
+    /// Sends the home's news to other homes. Call this after each request and on each pulse. `rank`
+    /// returns a task's members in rank order, excluding this one.
     pub fn compare_homes(&mut self, rank: impl Fn(&TaskId) -> Vec<NodeId>, now: Instant) {
         for (to, news) in self.home.poll_news(now, rank) {
             let (task, number) = (news.task, self.number());
@@ -229,7 +233,7 @@ impl Node {
 
     // === messages ===
 
-    /// Another node says something about a task.
+    /// Handles a message from another node.
     pub fn handle_message(&mut self, from: NodeId, id: TaskId, message: Message, now: Instant) {
         let pull = self.find(&id);
         match (message, pull) {
@@ -251,7 +255,7 @@ impl Node {
             (Message::Offered(number, theirs), Some(pull))
                 if self.pulls[pull].open.remove(&number).is_some() =>
             {
-                // Who has everything says no more.
+                // A peer with all pieces sends no further updates.
                 let whole = theirs.have.as_ref().is_some_and(Bitmap::is_full);
                 self.with(pull, now, |pull| {
                     if pull.handle_offered(from, *theirs, now) && whole {
@@ -275,17 +279,17 @@ impl Node {
             (Message::NoPiece(piece, why), _) => {
                 self.handle_piece_failed(from, &id, piece, why, now)
             }
-            // An answer that nobody waits for any more, or about a task that nobody here is getting.
+            // A stale response, or a message for a task that is not being pulled.
             _ => {}
         }
     }
 
-    /// A neighbour holds more pieces.
+    /// Handles a neighbour's announcement of new pieces.
     pub fn handle_have(&mut self, from: NodeId, id: &TaskId, pieces: &[PieceRange], now: Instant) {
         self.tell(id, now, |task| task.handle_have(from, pieces, now));
     }
 
-    /// No answer has come to a message.
+    /// Handles the timeout of a call or offer.
     pub fn handle_unanswered(&mut self, by: NodeId, id: &TaskId, number: u64, now: Instant) {
         let Some(pull) = self.find(id) else { return };
         match self.pulls[pull].open.remove(&number) {
@@ -303,7 +307,7 @@ impl Node {
         }
     }
 
-    /// The connection with another node is dead.
+    /// Handles the loss of the connection to `peer`.
     pub fn handle_parted(&mut self, peer: NodeId, now: Instant) {
         for pull in 0..self.pulls.len() {
             self.with(pull, now, |pull| pull.handle_parted(peer, now));
@@ -329,7 +333,7 @@ impl Node {
         self.with(pull, now, |pull| pull.handle_reply(home, lease, reply, now));
     }
 
-    /// What this node says first in a session.
+    /// Builds this node's first message of a session.
     fn offer(&self, id: TaskId) -> Box<Offer> {
         let held = self
             .held(&id)
@@ -343,9 +347,9 @@ impl Node {
         })
     }
 
-    // === pieces that come ===
+    // === incoming pieces ===
 
-    /// Uses a turn if there is a place for what it brings, or leaves it to others.
+    /// Takes a turn if a download slot is free, and passes otherwise.
     fn offered(
         &mut self,
         pull: usize,
@@ -378,7 +382,7 @@ impl Node {
         }
     }
 
-    /// A piece has come from a peer. One that was cancelled meanwhile is dropped; tells whether it was not.
+    /// Handles a piece from a peer. Returns false and drops the piece if it was cancelled.
     pub fn handle_piece(
         &mut self,
         from: NodeId,
@@ -397,7 +401,8 @@ impl Node {
         true
     }
 
-    /// A peer did not give a piece, or a wrong one; `None` is busy.
+    /// Handles a piece that a peer did not deliver, or delivered corrupt. `None` means that the
+    /// peer is busy.
     pub fn handle_piece_failed(
         &mut self,
         from: NodeId,
@@ -413,7 +418,7 @@ impl Node {
         self.leave_place(pull, from, piece, now);
     }
 
-    /// A piece that was taken has come, or never will: there is room for another.
+    /// Releases the download slot of a piece that has arrived or failed.
     fn leave_place(&mut self, pull: usize, peer: NodeId, piece: PieceIndex, now: Instant) {
         if self.pulls[pull].places.remove(&(peer, piece)) {
             self.free_place(pull, now);
@@ -426,7 +431,7 @@ impl Node {
         self.tell_of_room(now);
     }
 
-    /// Lets those pulls ask for pieces for which there is room.
+    /// Offers free download slots to waiting pulls.
     fn tell_of_room(&mut self, now: Instant) {
         while let Some(pull) = self.intake.poll_room() {
             let mut used = false;
@@ -437,14 +442,15 @@ impl Node {
         }
     }
 
-    // === what follows ===
+    // === output ===
 
     fn with(&mut self, pull: usize, now: Instant, tell: impl FnOnce(&mut Pull)) {
         tell(&mut self.pulls[pull].pull);
         self.settle(pull, now);
     }
 
-    /// Does what a task wants, lets the others know what it takes, and lets it wait for room as long as it needs some.
+    /// Executes a task's actions, shares its run count with the other pulls, and queues it while it
+    /// needs a download slot.
     fn settle(&mut self, at: usize, now: Instant) {
         while let Some(action) = self.pulls[at].pull.task.poll_action() {
             self.carry_out(at, action, now);
@@ -519,7 +525,7 @@ impl Node {
         self.send(home, id, message);
     }
 
-    /// Lets the other tasks know when one fetches more or less.
+    /// Notifies the other tasks when one's run count changes.
     fn share_the_fetching(&mut self, at: usize, now: Instant) {
         let getting = &mut self.pulls[at];
         let fetching = getting.pull.task.fetching();
@@ -552,7 +558,7 @@ impl Node {
         &self.pulls[pull].pull.task
     }
 
-    /// How a task is cut, and what is here of it.
+    /// Returns a task's piece layout and the pieces held.
     fn held(&self, id: &TaskId) -> Option<(Geometry, &Bitmap)> {
         let kept = || self.kept.get(id).map(|(geometry, have)| (*geometry, have));
         self.task(id)
@@ -566,7 +572,7 @@ impl Node {
             .position(|getting| getting.pull.task.id() == *id)
     }
 
-    /// The members to ask about a task: of those in rank the ones that answer.
+    /// Returns the homes to use for a task, skipping unresponsive members.
     fn homes(&self, ranked: impl IntoIterator<Item = NodeId>, now: Instant) -> Vec<NodeId> {
         let asked = |id: &NodeId| *id == self.id || !self.silence.has(*id, |_| 0, now);
         rendezvous::homes(self.id, ranked.into_iter().filter(asked))

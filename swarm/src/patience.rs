@@ -1,8 +1,9 @@
-//! How long to wait for a sign of life.
+//! Adaptive timeouts for signs of life.
 //!
-//! A fixed time is wrong somewhere: what proves a death on an idle network is common on a crowded link, where every false
-//! alarm costs the registry bytes and makes the link more crowded. So whoever gives a sign of life after a long silence shows
-//! that silence of that length proves nothing here, and is waited for longer from then on.
+//! No fixed timeout suits every network. A gap that indicates a death on an idle network is common
+//! on a congested link, where every false alarm costs registry traffic and adds to the congestion.
+//! A sign of life after a long gap shows that such gaps are harmless here, so that peer gets a
+//! longer timeout from then on.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,29 +12,29 @@ use darter_tracker::NodeId;
 
 use crate::times;
 
-/// Peers whose gaps are remembered at a time; those of further ones are not.
+/// Limit on peers with recorded gaps. The gaps of further peers are ignored.
 const PEERS_MAX: usize = 256;
 
-/// The longest silences that ended with a sign of life.
+/// The longest gaps that ended with a sign of life.
 ///
-/// One peer's gaps say something of that peer only, so that none can make others wait; two peers' say something of the way
-/// from here.
+/// One peer's gaps extend only its own timeout, so it cannot slow down the detection of others.
+/// Gaps of two peers indicate a slow local path and extend all timeouts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Patience {
     recent: BTreeMap<NodeId, Duration>,
     before: BTreeMap<NodeId, Duration>,
-    /// When `recent` was begun.
+    /// When `recent` was started.
     begun: Option<Instant>,
-    /// The second longest of all.
+    /// The second longest gap among all peers.
     shared: Duration,
-    /// Peers that were given up as silent, and when something had last come from them: should they give another sign of life,
+    /// Peers that timed out as silent, with their last sign of life. Another one would show that
     /// they were alive.
     given_up: BTreeMap<NodeId, Instant>,
 }
 
 impl Patience {
-    /// Notes that `peer`, from which something was due, gave a sign of life after it had been silent for `gap`.
-    /// Tells whether anything has changed.
+    /// Records a sign of life from `peer` after it was overdue for `gap`. Returns whether the state
+    /// changed.
     pub(crate) fn note(&mut self, peer: NodeId, gap: Duration, now: Instant) -> bool {
         let over = self.begun.is_some_and(|begun| now >= begun + times::MEMORY);
         if over {
@@ -42,7 +43,8 @@ impl Patience {
             self.share();
         }
         let known = self.recent.get(&peer).copied().unwrap_or_default();
-        // Short gaps are everyday. A very long one is no crowded link: the peer stood still, and whoever waits has gone elsewhere.
+        // Short gaps are normal. A very long one means a stalled peer rather than congestion, and
+        // its requests have moved elsewhere.
         if gap < times::PULSE || gap > times::GONE || gap <= known || self.recent.len() >= PEERS_MAX
         {
             return over;
@@ -53,23 +55,24 @@ impl Patience {
         true
     }
 
-    /// Notes that `peer` is given up, from which nothing has come since `last`.
+    /// Records that `peer`, silent since `last`, has timed out.
     pub(crate) fn give_up(&mut self, peer: NodeId, last: Instant, now: Instant) {
         self.forget_the_gone(now);
         self.given_up.entry(peer).or_insert(last);
     }
 
-    /// Who was given up.
+    /// The peers that have timed out.
     pub(crate) fn given_up(&self) -> impl Iterator<Item = NodeId> {
         self.given_up.keys().copied()
     }
 
-    /// Something has come from `peer`; returns when that was so before, if it was given up since.
+    /// Handles a sign of life from `peer`. Returns the time of its previous one if it had timed
+    /// out.
     pub(crate) fn take_back(&mut self, peer: NodeId) -> Option<Instant> {
         self.given_up.remove(&peer)
     }
 
-    /// Forgets those whose return would prove nothing any more.
+    /// Removes peers that have been silent for too long for their return to count.
     pub(crate) fn forget_the_gone(&mut self, now: Instant) {
         self.given_up
             .retain(|_, last| now.saturating_duration_since(*last) <= times::GONE);
@@ -86,7 +89,7 @@ impl Patience {
         self.shared = gaps.iter().rev().nth(1).copied().unwrap_or_default();
     }
 
-    /// After what silence `peer` is given up, where `least` would do on an idle network.
+    /// Returns the silence timeout for `peer`. `least` is the timeout on an idle network.
     pub(crate) fn with(&self, peer: NodeId, least: Duration) -> Duration {
         let own = [&self.recent, &self.before]
             .into_iter()
@@ -94,14 +97,14 @@ impl Patience {
             .max()
             .copied();
         let longest = own.unwrap_or_default().max(self.shared);
-        // Half as long again: the next gap may be longer than any before.
+        // Add half, since the next gap may be longer than any so far.
         (longest + longest / 2).min(times::GONE).max(least)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    // A test needs some instant to start at.
+    // Tests need a starting instant.
     #![allow(clippy::disallowed_methods)]
 
     use super::*;

@@ -1,8 +1,8 @@
-//! What a node does for one task that it is getting: the downloader [`Task`], the sessions with its neighbours, and what it tells the
-//! cluster of its progress.
+//! One pull: the downloader [`Task`], its sessions with neighbours, and the progress that it
+//! gossips.
 //!
-//! [`crate::node::Node`] has one for each of its tasks, and so has each pull of an agent. What concerns the registry, clients,
-//! pieces and time alone is told to [`Pull::task`].
+//! [`crate::node::Node`] has one per task, as does an agent. Events that concern only the registry,
+//! clients, pieces or time go directly to [`Pull::task`].
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -14,37 +14,37 @@ use crate::task::Task;
 use crate::task::neighbour::NEIGHBOURS_MAX;
 use crate::wire::{Offer, Reply};
 
-/// Sessions with one peer: where both sides begin one at the same moment there are two, and each side uses both, since
-/// neither can know which of them the other would give up.
+/// Limit on sessions per peer. A simultaneous open creates two. Both sides keep both, since neither
+/// can know which one the other would close.
 const SESSIONS_PER_PEER: usize = 2;
 
-/// A task that a node is getting.
+/// A download in progress.
 #[derive(Debug)]
 pub struct Pull {
     /// The downloader.
     pub task: Task,
-    /// Peers are left out.
+    /// Whether peers are excluded.
     alone: bool,
-    /// How many there are with each peer.
+    /// The number of sessions with each peer.
     sessions: BTreeMap<NodeId, usize>,
-    /// The home has nominated this node to tell the cluster how far it is.
+    /// Whether the home has nominated this node to gossip its progress.
     advertises: bool,
-    /// The quarters that it has told.
+    /// The quarters last gossiped.
     advertised: Option<u8>,
 }
 
-/// What the cluster is to be told of a task.
+/// A progress update for the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Nothing was told before.
+    /// Whether this is the first update.
     pub first: bool,
     /// How many quarters of the task this node holds.
     pub quarters: u8,
 }
 
 impl Pull {
-    /// A pull that has no sessions yet. `alone` is for a blob that has failed its digest before: it has no homes, and peers are
-    /// left out.
+    /// Creates a pull without sessions. `alone` is for a blob that has already failed its digest
+    /// check. Such a pull uses no homes or peers.
     #[must_use]
     pub fn new(task: Task, alone: bool) -> Self {
         Self {
@@ -56,7 +56,7 @@ impl Pull {
         }
     }
 
-    /// Whether peers are left out.
+    /// Whether peers are excluded.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.alone
@@ -64,8 +64,10 @@ impl Pull {
 
     // === homes ===
 
-    /// A home answered a call, which named `lease` if it was a ReportPiece. A home that cuts the task differently ends the
-    /// dealings with peers: pieces of another size cannot be exchanged.
+    /// Handles a home's reply. `lease` is the lease of the request, if that was a ReportPiece.
+    ///
+    /// If the home uses a different piece layout, the pull continues without peers, since pieces of
+    /// different sizes cannot be exchanged.
     pub fn handle_reply(
         &mut self,
         home: NodeId,
@@ -79,7 +81,7 @@ impl Pull {
                     .geometry
                     .is_some_and(|theirs| theirs != self.task.geometry()) =>
             {
-                tracing::warn!(task = %self.task.id(), %home, "others cut the blob differently, going on alone");
+                tracing::warn!(task = %self.task.id(), %home, "peers use a different piece layout, continuing without them");
                 self.alone = true;
                 self.task.handle_homes(Vec::new(), now);
             }
@@ -97,7 +99,7 @@ impl Pull {
         }
     }
 
-    /// Members have come or gone, and `homes` are those to ask now.
+    /// Handles a membership change. `homes` is the new list of homes.
     pub fn handle_members(
         &mut self,
         homes: Vec<NodeId>,
@@ -110,7 +112,8 @@ impl Pull {
         }
     }
 
-    /// Hears of signs of life: `alive` tells from which of those who owe an answer something has come.
+    /// Collects signs of life. `alive` receives the peers with a pending response and returns those
+    /// that have shown one.
     pub fn handle_pulse<I>(&mut self, alive: impl FnOnce(Vec<NodeId>) -> I, now: Instant)
     where
         I: IntoIterator<Item = NodeId>,
@@ -120,8 +123,8 @@ impl Pull {
         }
     }
 
-    /// What the cluster is to be told now. `whole` says that everything is held and matches its digest: before that the last
-    /// quarter does not count.
+    /// Returns the next progress update, if any. The last quarter counts only once the blob is
+    /// `whole`: complete and matching its digest.
     pub fn poll_progress(&mut self, whole: bool) -> Option<Progress> {
         let quarters = if whole {
             QUARTERS_ALL
@@ -137,7 +140,7 @@ impl Pull {
 
     // === neighbours ===
 
-    /// A peer begins a session; tells whether it is used.
+    /// Handles a session opened by a peer and returns whether it is accepted.
     pub fn handle_offer(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
         let known = self.sessions.get(&peer).copied().unwrap_or_default();
         let fits = offer
@@ -159,7 +162,7 @@ impl Pull {
         true
     }
 
-    /// A peer answers the offer of a session; tells whether there is one now.
+    /// Handles a peer's response to our offer and returns whether the session is established.
     pub fn handle_offered(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
         if offer.geometry.is_none() {
             self.task.handle_without_task(peer, now);
@@ -168,14 +171,16 @@ impl Pull {
         self.handle_offer(peer, offer, now)
     }
 
-    /// A peer declines a session. One that it has begun itself meanwhile goes on.
+    /// Handles a peer's refusal of a session. A session that the peer has opened in the meantime
+    /// continues.
     pub fn handle_declined(&mut self, peer: NodeId, now: Instant) {
         if !self.sessions.contains_key(&peer) {
             self.task.handle_neighbour_gone(peer, true, now);
         }
     }
 
-    /// A session has ended. `serving` tells that the peer still gives what it offered.
+    /// Handles the end of a session. `serving` means that the peer still serves the pieces it
+    /// offered.
     pub fn handle_session_ended(&mut self, peer: NodeId, serving: bool, now: Instant) {
         match self.sessions.get_mut(&peer) {
             Some(sessions) if *sessions > 1 => *sessions -= 1,
@@ -186,7 +191,7 @@ impl Pull {
         }
     }
 
-    /// The connection with a peer is dead, and every session with it.
+    /// Handles the loss of the connection to `peer`, which ends all its sessions.
     pub fn handle_parted(&mut self, peer: NodeId, now: Instant) {
         if self.sessions.remove(&peer).is_some() {
             self.task.handle_neighbour_gone(peer, false, now);
@@ -198,7 +203,7 @@ impl Pull {
 mod tests {
     #![allow(
         clippy::disallowed_methods,
-        reason = "a test needs some instant to start at"
+        reason = "tests need a starting instant"
     )]
     #![allow(clippy::unwrap_used)]
 
@@ -212,7 +217,7 @@ mod tests {
         NodeId::from_bytes([byte; 16])
     }
 
-    /// Eight pieces.
+    /// A pull of eight pieces.
     fn pull(now: Instant) -> Pull {
         let geometry = Geometry::new(8 << 20, PieceSize::new(1 << 20).unwrap()).unwrap();
         let id = TaskId::blob(Digest::Sha256([7; 32]));
@@ -260,7 +265,7 @@ mod tests {
                 },
                 now
             ),
-            "it cuts the blob differently"
+            "its piece layout differs"
         );
     }
 

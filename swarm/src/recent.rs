@@ -1,10 +1,10 @@
-//! A bounded map that forgets what was used least recently.
+//! A bounded map with least-recently-used eviction.
 //!
-//! Ordered, so that whoever iterates does so in the same order on every run. Not here: time. "Recently" counts uses.
+//! The map is ordered, so iteration is deterministic. Recency is measured in uses rather than time.
 
 use std::collections::BTreeMap;
 
-/// At most `max` entries; the least recently used one makes room.
+/// An LRU map of at most `max` entries.
 #[derive(Debug, Clone)]
 pub(crate) struct Recent<K, V> {
     entries: BTreeMap<K, Entry<V>>,
@@ -33,12 +33,12 @@ impl<K: Ord + Clone, V> Recent<K, V> {
         self.entries.len()
     }
 
-    /// Looks without counting it as a use.
+    /// Returns an entry without marking it as used.
     pub(crate) fn peek(&self, key: &K) -> Option<&V> {
         self.entries.get(key).map(|entry| &entry.value)
     }
 
-    /// Counts as a use.
+    /// Returns an entry and marks it as used.
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let entry = self.entries.get_mut(key)?;
         self.uses += 1;
@@ -49,7 +49,7 @@ impl<K: Ord + Clone, V> Recent<K, V> {
         Some(&mut entry.value)
     }
 
-    /// Puts an entry in, replacing the one of the same key; returns what had to go to make room.
+    /// Inserts or replaces an entry and returns the evicted one, if any.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<(K, V)> {
         self.uses += 1;
         self.order.insert(self.uses, key.clone());
@@ -71,7 +71,7 @@ impl<K: Ord + Clone, V> Recent<K, V> {
             .map(|(key, entry)| (key, entry.value))
     }
 
-    /// Counts as a use. What had to go to make room is dropped.
+    /// Returns or inserts an entry and marks it as used. An evicted entry is dropped.
     pub(crate) fn get_or_insert_with(&mut self, key: K, make: impl FnOnce() -> V) -> &mut V {
         if self.entries.len() >= self.max
             && !self.entries.contains_key(&key)

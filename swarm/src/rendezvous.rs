@@ -1,10 +1,12 @@
-//! Which member is the home of a task: highest-random-weight hashing over the live members, seed nodes first.
+//! Picks the home of a task by highest-random-weight hashing over the live members, with seeds
+//! first.
 //!
-//! All members compute the same order from gossip. A member's death moves only the tasks that it was home for.
+//! All members compute the same order from gossip. A member's death moves only the tasks that it
+//! was home for.
 
 use darter_tracker::{NodeId, Role, TaskId};
 
-/// The members in the order in which they are home for `task`: all seeds before all nodes, each by falling weight.
+/// Ranks the members as homes for `task`: seeds before nodes, each by descending weight.
 #[must_use]
 pub fn order(task: &TaskId, members: impl IntoIterator<Item = (NodeId, Role)>) -> Vec<NodeId> {
     let mut ranked: Vec<_> = members
@@ -15,11 +17,12 @@ pub fn order(task: &TaskId, members: impl IntoIterator<Item = (NodeId, Role)>) -
     ranked.into_iter().map(|(_, _, node)| node).collect()
 }
 
-/// The members in rank that a node asks: the home and its stand-bys. If three of ten nodes freeze, the first three in rank do so
-/// once in a hundred times.
+/// The number of top-ranked members that a node uses: the home and its standbys. If three of ten
+/// nodes freeze, they are the top three once in a hundred times.
 pub const HOMES: usize = 5;
 
-/// The members that `me` asks about a task, best first, of those that are `ranked` and answer. A node is its own last resort.
+/// Returns the homes for `me` to try, best first. `ranked` lists the responsive members. A node is
+/// its own last resort.
 #[must_use]
 pub fn homes(me: NodeId, ranked: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
     let mut homes: Vec<NodeId> = ranked.into_iter().take(HOMES).collect();
@@ -29,7 +32,7 @@ pub fn homes(me: NodeId, ranked: impl IntoIterator<Item = NodeId>) -> Vec<NodeId
     homes
 }
 
-/// Whether `one` comes before `other` in rank for `task`, were both of the same role.
+/// Whether `one` outranks `other` for `task`, assuming that they have the same role.
 #[must_use]
 pub fn before(task: &TaskId, one: NodeId, other: NodeId) -> bool {
     (weight(task, one), one) > (weight(task, other), other)

@@ -1,11 +1,13 @@
-//! What tags mean: which manifest a registry gave for a tag, how long ago, and who is asking it right now.
+//! A cache of resolved tags: the manifest that a registry returned, its age, and the member that is
+//! currently resolving the tag.
 //!
-//! The home of a tag keeps this for the cluster, so that one member asks the registry and all others learn of it; each agent keeps
-//! the same of what it has learnt itself. A tag is known by a hash alone ([`TagId`]), and so is what its asker accepts
-//! ([`Accepts`]): a registry may choose by that, so no two kinds of asker are given each other's answer.
+//! The home of a tag keeps this cache for the cluster, so that only one member asks the registry.
+//! Each agent also keeps one for its own results. Entries are keyed by hashes of the tag
+//! ([`TagId`]) and of the accepted media types ([`Accepts`]). A registry may choose its response by
+//! those types, so different kinds of client never share an entry.
 //!
-//! Nothing here gives anybody a right: whoever is told a digest still has to be allowed that manifest by the registry. Not here
-//! either: how old is too old. Each asker says how fresh an answer has to be. Time comes in as an argument.
+//! An entry grants no access: the registry must still authorize the client for the manifest. Each
+//! caller specifies the maximum age that it accepts, and supplies the time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,26 +18,28 @@ use serde::{Deserialize, Serialize};
 use crate::recent::Recent;
 use crate::times;
 
-/// The oldest answer that is ever given. For as long as this a credential counts as seen while a registry is down, so what is older
-/// could hardly be of use.
+/// The maximum age of an entry. A credential counts as seen for this long during a registry outage,
+/// so older entries would be of little use.
 pub const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Tags that are kept; at the bound the one unused longest is forgotten, and asked of the registry again. With [`ACCEPTS_MAX`] kinds
-/// of asker each that is some 12 MiB, with the usual one or two 2 MiB.
+/// Limit on tags. At the limit, the least recently used one is evicted and must be resolved again.
+/// The cache takes about 12 MiB with [`ACCEPTS_MAX`] variants per tag, and 2 MiB with the usual one
+/// or two.
 pub const TAGS_MAX: usize = 4096;
 
-/// Kinds of asker of one tag: there are about as many container runtimes. At the bound the one unused longest is forgotten.
+/// Limit on `Accept` variants per tag, roughly the number of container runtimes. At the limit, the
+/// least recently used one is evicted.
 pub const ACCEPTS_MAX: usize = 8;
 
-/// The longest manifest that is kept: registries refuse larger ones.
+/// Maximum manifest length. Registries reject larger ones.
 pub const LENGTH_MAX: u64 = 4 * 1024 * 1024;
 
-/// A tag of a repository of a registry, as a hash.
+/// A hash of registry, repository and tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TagId([u8; 32]);
 
 impl TagId {
-    /// The tag `tag` of `repository`, at the registry `scheme://host:port`.
+    /// Hashes `tag` of `repository` at the registry `scheme://host:port`.
     #[must_use]
     pub fn new(registry: &str, repository: &str, tag: &str) -> Self {
         Self(hash("darter tag v1", [registry, repository, tag]))
@@ -47,20 +51,21 @@ impl TagId {
         &self.0
     }
 
-    /// What the home of this tag is found by: it is no blob's digest, since no blob has a BLAKE3 digest for its SHA-256.
+    /// The id that selects this tag's home. It cannot collide with a blob, since no blob has a
+    /// BLAKE3 digest as its SHA-256.
     #[must_use]
     pub const fn task(&self) -> TaskId {
         TaskId::blob(Digest::Sha256(self.0))
     }
 }
 
-/// What an asker accepts, as a hash.
+/// A hash of the media types that a client accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Accepts([u8; 32]);
 
 impl Accepts {
-    /// Of the values of the `Accept` headers of a request. Order, repetition and case do not count (RFC 9110, section 12.5.1); all
-    /// else does.
+    /// Hashes the values of a request's `Accept` headers. Only order, repetition and case are
+    /// ignored (RFC 9110, section 12.5.1).
     #[must_use]
     pub fn new<'a>(values: impl IntoIterator<Item = &'a str>) -> Self {
         let ranges = values
@@ -78,7 +83,7 @@ impl Accepts {
     }
 }
 
-/// Lengths stand in front, so that no two lists run together to the same bytes.
+/// Parts are length-prefixed, so different lists never produce the same input.
 fn hash<'a>(domain: &str, parts: impl IntoIterator<Item = &'a str>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key(domain);
     for part in parts {
@@ -89,7 +94,7 @@ fn hash<'a>(domain: &str, parts: impl IntoIterator<Item = &'a str>) -> [u8; 32] 
     *hasher.finalize().as_bytes()
 }
 
-/// What a manifest is: one of the types that the swarm carries.
+/// The manifest media types that the swarm supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ManifestType {
     /// `application/vnd.oci.image.manifest.v1+json`
@@ -102,58 +107,58 @@ pub enum ManifestType {
     DockerList,
 }
 
-/// What a tag means.
+/// The manifest that a tag resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meaning {
     /// The manifest's digest.
     pub digest: Digest,
-    /// What it is.
+    /// Its media type.
     pub media_type: ManifestType,
     /// Its length in bytes, 1 to [`LENGTH_MAX`].
     pub length: u64,
 }
 
-/// What is known of a tag.
+/// The result of a tag lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TagAnswer {
-    /// What it means.
+    /// The tag is cached.
     Means {
-        /// That.
+        /// The manifest.
         meaning: Meaning,
-        /// How long ago the registry was asked for it.
+        /// The time since the registry request.
         age: Duration,
     },
-    /// Nothing: the asker is to ask the registry, and to tell what comes of it.
+    /// The tag is not cached. The caller should ask the registry and report the result.
     Ask,
-    /// Somebody else is asking the registry.
+    /// Another member is asking the registry.
     Wait {
-        /// When to come again.
+        /// The delay before a retry.
         retry_after: Duration,
     },
 }
 
-/// What somebody has learnt of a tag.
+/// A member's report about a tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TagNews {
-    /// The registry has said what it means.
+    /// The registry resolved the tag.
     Means {
-        /// To an asker of this kind.
+        /// The media types of the request.
         accepts: Accepts,
-        /// What.
+        /// The manifest.
         meaning: Meaning,
-        /// How long ago it was asked.
+        /// The time since the registry request.
         age: Duration,
     },
-    /// The one who was to ask has got no answer that is of use; somebody else may be luckier.
+    /// The designated member got no usable response. Another member may try.
     Failed {
-        /// An asker of this kind.
+        /// The media types of the request.
         accepts: Accepts,
     },
-    /// It was written or deleted: what was said of it before counts no more.
+    /// The tag was pushed or deleted, which invalidates earlier results.
     Forget,
 }
 
-/// What is known of tags.
+/// The cache of resolved tags.
 #[derive(Debug)]
 pub struct Tags {
     tags: Recent<TagId, Tag>,
@@ -162,7 +167,7 @@ pub struct Tags {
 #[derive(Debug)]
 struct Tag {
     accepts: Recent<Accepts, Known>,
-    /// When it was written or deleted last: what the registry was asked for before may mean the old one.
+    /// When the tag was last pushed or deleted. Results of earlier registry requests may be stale.
     forgotten: Option<Instant>,
 }
 
@@ -176,16 +181,16 @@ struct Known {
 struct Held {
     meaning: Meaning,
     told: Instant,
-    /// How old it was then.
+    /// The age of the result at `told`.
     age: Duration,
 }
 
-/// Who asks the registry.
+/// The member that is asking the registry.
 #[derive(Debug)]
 struct Asker {
     node: NodeId,
     since: Instant,
-    /// How often others have come meanwhile.
+    /// The number of lookups that have had to wait for it.
     waiting: u32,
 }
 
@@ -198,8 +203,8 @@ impl Default for Tags {
 }
 
 impl Tags {
-    /// Answers `from`, to whom an answer is of use that is younger than `fresh`. One who is told to ask the registry has
-    /// [`times::GONE`] to tell what comes of it; after that another is.
+    /// Looks up a tag for `from`, which accepts results younger than `fresh`. A member that is sent
+    /// to the registry has [`times::GONE`] to report back before another is sent.
     pub fn ask(
         &mut self,
         from: NodeId,
@@ -235,7 +240,7 @@ impl Tags {
         }
     }
 
-    /// What a tag means and how old the answer is, if that is younger than `fresh`.
+    /// Returns a tag's manifest and its age, if it is younger than `fresh`.
     #[must_use]
     pub fn meaning(
         &self,
@@ -253,8 +258,8 @@ impl Tags {
             .within(fresh, now)
     }
 
-    /// Takes in what `from` has learnt. Of two answers the younger one counts, and none that is older than the last
-    /// [`TagNews::Forget`].
+    /// Applies a report from `from`. The newer of two results wins. Results older than the last
+    /// [`TagNews::Forget`] are ignored.
     pub fn tell(&mut self, from: NodeId, tag: TagId, news: TagNews, now: Instant) {
         match news {
             TagNews::Means {
@@ -291,7 +296,7 @@ impl Tags {
                     .into_iter()
                     .for_each(|known| known.no_longer_asks(from));
             }
-            // Also of one that is not known: somebody may be about to tell what it meant before.
+            // Record this even for an unknown tag, since a stale result may be on its way.
             TagNews::Forget => {
                 self.tags.insert(
                     tag,

@@ -1,10 +1,11 @@
-//! Fields that messages have got since their first version.
+//! Fields added to messages after their first version.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A field that a message did not have in its first version. It is the last of a frame, and where it says nothing the frame has
-/// the bytes that it had before: whoever does not know the field understands every message that does not need it, and a message
-/// of somebody who does not know it says nothing.
+/// An optional trailing field that the first version of a message lacks.
+///
+/// `None` is encoded as no bytes. An older member therefore understands every message that leaves
+/// the field unset, and its own messages decode as `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Added<T>(pub Option<T>);
 
@@ -18,7 +19,7 @@ impl<T: Serialize> Serialize for Added<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match &self.0 {
             Some(value) => value.serialize(serializer),
-            // No bytes at all.
+            // Writes no bytes.
             None => serializer.serialize_unit(),
         }
     }
@@ -26,7 +27,7 @@ impl<T: Serialize> Serialize for Added<T> {
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Added<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // The end of the frame. What is there and cannot be read is left over, which the frame's reader refuses.
+        // The frame ends here. Undecodable bytes are left over, and the frame reader rejects them.
         Ok(Self(T::deserialize(deserializer).ok()))
     }
 }
@@ -68,7 +69,7 @@ mod tests {
         };
         let bytes = postcard::to_stdvec(&said).unwrap();
         assert_eq!(postcard::from_bytes::<New>(&bytes).unwrap(), said);
-        // Half of it is none of it, and the rest is left over or missing.
+        // A truncated field decodes as `None`.
         assert_eq!(
             postcard::from_bytes::<New>(&bytes[..3]).unwrap().two,
             Added::default()

@@ -1,7 +1,7 @@
-//! What every [`Tracker`] must do, asserted through its effects. The in-memory tracker and the gossip tracker, over real
-//! sockets, pass the same suite.
+//! The conformance suite for [`Tracker`] implementations. It checks observable effects only. Both
+//! the in-memory tracker and the gossip tracker, over real sockets, pass it.
 //!
-//! The suite is `async` but brings no runtime: whoever calls it drives it.
+//! The suite is `async` and runs on the caller's executor.
 
 use crate::{
     Added, Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseState, NodeId,
@@ -9,7 +9,7 @@ use crate::{
     ReportPieceRequest, ServiceDownRequest, TaskId, Tracker, TrackerError,
 };
 
-/// Three members of one cluster, and the member that all of them ask.
+/// Three members of one cluster, and the home that they all call.
 #[derive(Debug)]
 pub struct Subjects<T> {
     /// The members.
@@ -18,10 +18,10 @@ pub struct Subjects<T> {
     pub home: NodeId,
 }
 
-/// Runs the whole suite. `salt` keeps the tasks of several runs over one cluster apart.
+/// Runs the whole suite. `salt` separates the tasks of several runs on one cluster.
 ///
 /// # Errors
-/// Says which promise was broken.
+/// Returns a description of the violated guarantee.
 pub async fn check<T: Tracker>(subjects: &Subjects<T>, salt: u8) -> Result<(), String> {
     let suite = Suite { subjects, salt };
     suite.unknown_tasks_are_refused().await?;
@@ -38,7 +38,7 @@ struct Suite<'a, T> {
     salt: u8,
 }
 
-/// Pieces of every task of the suite.
+/// Number of pieces in each task of the suite.
 const PIECES: u32 = 4;
 
 fn all() -> Vec<PieceRange> {
@@ -49,7 +49,7 @@ fn all() -> Vec<PieceRange> {
 }
 
 fn geometry() -> Result<Geometry, String> {
-    let size = PieceSize::new(PieceSize::MIN_BYTES).ok_or("the smallest piece is a piece")?;
+    let size = PieceSize::new(PieceSize::MIN_BYTES).ok_or("the minimum piece size is valid")?;
     Geometry::new(u64::from(PIECES) * u64::from(size.bytes()) - 1, size)
         .map_err(|error| error.to_string())
 }
@@ -91,11 +91,11 @@ impl<T: Tracker> Suite<'_, T> {
             .map_err(|e| e.to_string())?;
         ensure(
             response.task == task,
-            "Register answers for the task that was named",
+            "Register responds for the requested task",
         )?;
         ensure(
             response.geometry == Some(geometry()?),
-            "Register tells how the task is cut",
+            "Register returns the piece layout",
         )?;
         Ok(response.neighbours)
     }
@@ -123,7 +123,7 @@ impl<T: Tracker> Suite<'_, T> {
     async fn lease(&self, member: usize, task: TaskId) -> Result<Lease, String> {
         match self.pull(member, task, true).await? {
             PullPieceResponse::Lease(lease) => Ok(lease),
-            other => Err(format!("a lease was due, not {other:?}")),
+            other => Err(format!("expected a lease, got {other:?}")),
         }
     }
 
@@ -188,12 +188,12 @@ impl<T: Tracker> Suite<'_, T> {
         let task = self.task(2);
         ensure(
             self.register(0, task, None).await?.is_empty(),
-            "the first to register meets nobody",
+            "the first member has no neighbours",
         )?;
         let met = self.register(1, task, None).await?;
         ensure(
             met == [self.id(0)],
-            "the second to register is introduced to the first, and not to itself",
+            "the second member is introduced to the first, and not to itself",
         )?;
         let request = RegisterRequest::new(task, None, None);
         let response = self
@@ -203,7 +203,7 @@ impl<T: Tracker> Suite<'_, T> {
             .map_err(|error| error.to_string())?;
         ensure(
             response.geometry == Some(geometry()?),
-            "who does not know the length learns it",
+            "a member without the length learns it",
         )
     }
 
@@ -216,7 +216,7 @@ impl<T: Tracker> Suite<'_, T> {
                 self.pull(1, task, false).await?,
                 PullPieceResponse::Lease(_)
             ),
-            "who cannot fetch gets no lease",
+            "a member that cannot fetch gets no lease",
         )?;
         let first = self.lease(0, task).await?;
         ensure(
@@ -236,7 +236,7 @@ impl<T: Tracker> Suite<'_, T> {
         )?;
         ensure(
             self.report(1, task, Some(first), vec![]).await? == LeaseState::Over,
-            "nobody renews another's lease",
+            "only its holder can renew a lease",
         )?;
         let state = self
             .report(0, task, Some(first), vec![first.pieces])
@@ -250,10 +250,10 @@ impl<T: Tracker> Suite<'_, T> {
                 let right = sources.iter().all(|source| {
                     source.node == self.id(0) && first.pieces.contains(source.pieces.first)
                 });
-                ensure(right, "who lacks a reported piece is sent to its holder")
+                ensure(right, "the holder of a reported piece is its source")
             }
             other => Err(format!(
-                "who lacks a reported piece is sent to its holder, not told {other:?}"
+                "expected the holder of a reported piece, got {other:?}"
             )),
         }
     }
@@ -280,18 +280,18 @@ impl<T: Tracker> Suite<'_, T> {
         let met = self.register(1, task, None).await?;
         ensure(
             !met.contains(&self.id(0)),
-            "nobody is introduced to who has left",
+            "a member that has left is not introduced",
         )?;
         let again = self.lease(1, task).await?;
         ensure(
             again.pieces.first == lease.pieces.first,
-            "what only the leaver held or had leased is free again",
+            "pieces held or leased only by a departed member are free again",
         )?;
         let gone = self
             .tracker(0)
             .service_down(self.subjects.home, ServiceDownRequest { task })
             .await;
-        ensure(gone.is_ok(), "leaving twice is no error")
+        ensure(gone.is_ok(), "leaving twice is not an error")
     }
 
     async fn report_error_changes_the_source(&self) -> Result<(), String> {
@@ -299,7 +299,7 @@ impl<T: Tracker> Suite<'_, T> {
         self.register(0, task, Some(Bitmap::full(PIECES))).await?;
         self.register(1, task, None).await?;
         let PullPieceResponse::Pieces(sources) = self.pull(1, task, false).await? else {
-            return Err("who lacks a piece is sent to its holder".to_owned());
+            return Err("the holder of a piece is its source".to_owned());
         };
         ensure(
             sources.iter().all(|source| source.node == self.id(0)),
@@ -319,15 +319,15 @@ impl<T: Tracker> Suite<'_, T> {
         let free = self.lease(1, task).await?;
         ensure(
             free.pieces.count > 0,
-            "who was failed by the only holder may go to the registry",
+            "a member gets a lease when the only holder has failed it",
         )?;
         self.register(2, task, Some(Bitmap::full(PIECES))).await?;
         match self.pull(1, task, false).await? {
             PullPieceResponse::Pieces(sources) => ensure(
                 sources.iter().all(|source| source.node == self.id(2)),
-                "who failed somebody is not named to him again",
+                "a reported peer is not offered to the reporter again",
             ),
-            other => Err(format!("another holder is named, not {other:?}")),
+            other => Err(format!("expected another holder, got {other:?}")),
         }
     }
 
@@ -344,7 +344,7 @@ impl<T: Tracker> Suite<'_, T> {
         };
         let adopted = self.adopt(0, request.clone()).await?;
         let [lease] = adopted.as_slice() else {
-            return Err(format!("one lease for one run, not {adopted:?}"));
+            return Err(format!("expected one lease for one run, got {adopted:?}"));
         };
         ensure(
             lease.pieces.first == run.first && lease.pieces.end() <= run.end(),
@@ -356,14 +356,14 @@ impl<T: Tracker> Suite<'_, T> {
         )?;
         ensure(
             self.adopt(1, request).await?.is_empty(),
-            "nobody else goes on with it",
+            "no other member adopts the run",
         )?;
         if let PullPieceResponse::Lease(other) = self.pull(1, task, true).await? {
             let disjoint = lease
                 .pieces
                 .iter()
                 .all(|piece| !other.pieces.contains(piece));
-            ensure(disjoint, "nobody else is lent it")?;
+            ensure(disjoint, "the run is not leased to another member")?;
         }
         Ok(())
     }
@@ -388,7 +388,7 @@ impl<T: Tracker> Suite<'_, T> {
                 == PullPieceResponse::Finish {
                     geometry: geometry()?,
                 },
-            "who has everything is told to stop",
+            "a member with all pieces receives Finish",
         )
     }
 }
@@ -411,7 +411,7 @@ mod tests {
             members: [member(1), member(2), member(3)],
             home: NodeId::from_bytes([1; 16]),
         };
-        // Nothing in the in-memory tracker waits, so one poll is enough.
+        // The in-memory tracker never waits, so one poll is enough.
         let outcome = pin!(check(&subjects, 0)).poll(&mut Context::from_waker(Waker::noop()));
         assert_eq!(outcome, Poll::Ready(Ok(())));
     }

@@ -1,4 +1,4 @@
-//! Content digests as the OCI specifications write them: `sha256:<64 hex>` or `sha512:<128 hex>`.
+//! Content digests in OCI notation: `sha256:<64 hex>` or `sha512:<128 hex>`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,28 +7,29 @@ use serde::{Deserialize, Serialize};
 
 /// The digest of a whole blob.
 ///
-/// Parsed once at the edge; a value of this type is always well formed, so it may be turned into a file name.
+/// Digests are parsed once, at the edge. A value is always well formed, so it is safe to use in a
+/// file name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Digest {
-    /// SHA-256, what registries use today.
+    /// SHA-256, which registries use today.
     Sha256([u8; 32]),
     /// SHA-512, the other algorithm that the OCI image specification registers.
     Sha512([u8; 64]),
 }
 
-/// Why a text is not a digest. The caller sent it; retrying cannot help; nothing changed.
+/// A malformed digest from the caller. No state changed, and a retry cannot help.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
     /// There is no `:` between algorithm and value.
-    #[error("a digest is written algorithm:hex")]
+    #[error("a digest must have the form algorithm:hex")]
     NoSeparator,
-    /// The algorithm is none that is checked here; MD5 and SHA-1 are among the refused.
+    /// The algorithm is unsupported. This includes MD5 and SHA-1.
     #[error("the digest algorithm is not sha256 or sha512")]
     Algorithm,
-    /// The value has the wrong length or holds something other than lower-case hex digits.
+    /// The value has the wrong length or contains anything but lower-case hex digits.
     #[error("the digest value is not {expected} lower-case hex digits")]
     Value {
-        /// How many digits the algorithm asks for.
+        /// The number of digits that the algorithm requires.
         expected: usize,
     },
 }
@@ -114,7 +115,7 @@ fn nibble(digit: u8) -> Option<u8> {
     }
 }
 
-/// On the wire a digest is its algorithm's number and its raw bytes: 34 bytes instead of 71.
+/// The wire form: the algorithm's number and the raw value, 34 bytes instead of 71.
 #[derive(Serialize, Deserialize)]
 enum Wire {
     Sha256([u8; 32]),

@@ -1,34 +1,35 @@
-//! Why a tracker call failed.
+//! Errors of tracker calls.
 
 use serde::{Deserialize, Serialize};
 
 use crate::task::TaskId;
 
-/// Why a home gave no answer. A download goes on without it in every case.
+/// A failed call to a home. The download can continue without the home in every case.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TrackerError {
-    /// The member could not be reached or did not answer in time. Whether it acted is unknown; every call may be
-    /// repeated. Ask the next in rank.
+    /// The home was unreachable or timed out, and may or may not have handled the call. Every call
+    /// is safe to retry. Try the next home in rank.
     #[error("the home did not answer: {reason}")]
     Unreachable {
-        /// What happened, for the log.
+        /// The cause, for the log.
         reason: String,
     },
-    /// The home does not know the caller as a downloader of the task, for example after a restart. Nothing changed:
-    /// register, then repeat.
+    /// The caller is not registered for the task, for example after the home restarted. No state
+    /// changed. Register, then retry.
     #[error("not registered for {task}")]
     NotRegistered {
         /// The task of the call.
         task: TaskId,
     },
-    /// The request contradicts what is known, such as another length for the same task. Nothing changed; repeating it
-    /// cannot help.
+    /// The request conflicts with the home's state, such as a different length for the same task.
+    /// No state changed, and a retry cannot help.
     #[error("refused: {reason}")]
     Refused {
-        /// What contradicts what.
+        /// A description of the conflict.
         reason: String,
     },
-    /// The home has as many tasks or downloaders as it can hold. Nothing changed; later may work.
+    /// The home is at its limit of tasks or downloaders. No state changed, and a later retry may
+    /// succeed.
     #[error("the home is full")]
     Overloaded,
 }

@@ -1,30 +1,31 @@
-//! The custom events that gossip carries to every member.
+//! The custom events that gossip delivers to every member.
 //!
-//! They hold what must outlive the home of a task. Each is signed by its author, idempotent, and ordered by (epoch,
-//! sequence) per author: the last one wins. Piece-by-piece availability is never gossiped.
+//! Events carry the state that must outlive a task's home. Each is signed by its author and is
+//! idempotent. An author's events are ordered by (epoch, sequence), and the last one wins. The
+//! availability of individual pieces is never gossiped.
 
 use serde::{Deserialize, Serialize};
 
 use crate::peer::NodeId;
 use crate::task::{Geometry, TaskId};
 
-/// An event and its place in its author's history.
+/// An event and its position in its author's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Who says it.
+    /// The member that published the event.
     pub author: NodeId,
     /// The author's boot epoch.
     pub epoch: u64,
     /// Counts the author's events within the epoch.
     pub sequence: u64,
-    /// What is said.
+    /// The payload.
     pub body: EventBody,
 }
 
-/// What an event says.
+/// The payload of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventBody {
-    /// Download start: the author is getting a task and will serve what it has of it.
+    /// Download start: the author is pulling a task and will serve the pieces it has.
     Start {
         /// The task.
         task: TaskId,
@@ -33,24 +34,25 @@ pub enum EventBody {
     Progress {
         /// The task.
         task: TaskId,
-        /// In quarters, 1 to 4; 4 is all of it, verified.
+        /// Progress in quarters, 1 to 4. A value of 4 means complete and verified.
         quarters: u8,
     },
-    /// File remove: the author serves the task no longer.
+    /// File remove: the author no longer serves the task.
     Remove {
         /// The task.
         task: TaskId,
     },
-    /// The length of a task and how it is cut, so that nobody needs to ask the registry.
+    /// The length and piece layout of a task. It saves other members a registry request.
     Length {
         /// The task.
         task: TaskId,
-        /// Its cut.
+        /// Its piece layout.
         geometry: Geometry,
     },
-    /// The author has lost what it knew (a restart, a new home) and asks holders to say it again.
+    /// The author has lost its state or is a new home, and asks holders to announce themselves
+    /// again.
     Recover {
-        /// The task, or everything.
+        /// The task, or `None` for all tasks.
         task: Option<TaskId>,
     },
 }

@@ -1,13 +1,16 @@
 //! The vocabulary of the swarm and the five-method [`Tracker`].
 //!
-//! In Dragonfly a tracker call names the supernode to ask. Here the `node` argument names the task's *home*, an
-//! ordinary agent that every member computes for itself, so the interface survives and the supernode does not.
+//! In Dragonfly, a tracker call names the supernode to ask. Here the `node` argument names the
+//! task's *home*, an ordinary agent that every member computes locally. The interface is the same,
+//! but it needs no supernode.
 //!
-//! Read in this order: [`digest`] and [`task`] (what is moved), [`piece`] (in what portions), [`peer`] (between whom),
-//! [`request`] (what is said to a home), [`event`] (what is said to everybody), [`error`]. [`memory`] is the in-memory
-//! twin, [`conformance`] the suite that every implementation passes.
+//! Suggested reading order: [`digest`] and [`task`] (the content), [`piece`] (the units of
+//! transfer), [`peer`] (the members), [`request`] (calls to a home), [`event`] (broadcasts),
+//! [`error`]. [`memory`] is the in-memory implementation. [`conformance`] is the suite that every
+//! implementation passes.
 //!
-//! Not here: sockets, encodings, keys, clocks. Wire formats are derived with serde and written by the agent.
+//! This crate has no sockets, encodings, keys or clocks. Wire formats are derived with serde, and
+//! the agent writes them.
 
 pub mod added;
 pub mod conformance;
@@ -37,44 +40,46 @@ pub use task::{Geometry, GeometryError, PieceSizeRule, TaskId};
 
 use std::future::Future;
 
-/// What a downloader says to the home of a task.
+/// The calls that a downloader makes to the home of a task.
 ///
-/// The caller's own identity is not an argument: it is the authenticated end of whatever carries the call, so nobody
-/// can register, report or resign for another. `node` is the member to ask; an implementation answers locally when
-/// that is the caller itself.
+/// The caller's identity is not an argument. It comes from the authenticated transport, so a member
+/// cannot register, report or withdraw on behalf of another. `node` is the member to call. An
+/// implementation answers locally if `node` is the caller itself.
 ///
-/// Every call may fail with [`TrackerError`]; none of them is needed for a download to finish, since a downloader
-/// without a home goes to the registry by itself.
+/// Every call may fail with [`TrackerError`]. A download can finish without any of them, because a
+/// downloader without a home fetches directly from the registry.
 pub trait Tracker: Send + Sync {
-    /// Announces the caller as a downloader of a task and learns what the home knows of it.
+    /// Registers the caller as a downloader of a task and returns the home's view of it.
     fn register(
         &self,
         node: NodeId,
         request: RegisterRequest,
     ) -> impl Future<Output = Result<RegisterResponse, TrackerError>> + Send;
 
-    /// Asks what to do next: fetch a leased run from the registry, ask a holder, wait, or stop because all is there.
+    /// Asks for the next step: fetch a leased run from the registry, contact a holder, wait, or
+    /// finish.
     fn pull_piece(
         &self,
         node: NodeId,
         request: PullPieceRequest,
     ) -> impl Future<Output = Result<PullPieceResponse, TrackerError>> + Send;
 
-    /// Tells the home that the caller holds pieces, which renews the lease that they were fetched under.
+    /// Reports pieces that the caller holds, and renews the lease they were fetched under.
     fn report_piece(
         &self,
         node: NodeId,
         request: ReportPieceRequest,
     ) -> impl Future<Output = Result<ReportPieceResponse, TrackerError>> + Send;
 
-    /// Withdraws the caller from a task: it is nobody's neighbour or source for it any more, its leases are free.
+    /// Withdraws the caller from a task. It stops being a neighbour or source, and its leases are
+    /// released.
     fn service_down(
         &self,
         node: NodeId,
         request: ServiceDownRequest,
     ) -> impl Future<Output = Result<(), TrackerError>> + Send;
 
-    /// Reports that another member failed the caller: lacked what it promised, served something wrong, or was silent.
+    /// Reports a peer that lacked a piece it had offered, served bad data, or was silent.
     fn report_error(
         &self,
         node: NodeId,

@@ -1,8 +1,8 @@
-//! The in-memory twin: the simplest tracker that keeps every promise of the interface.
+//! An in-memory tracker: the simplest one that meets every guarantee of the interface.
 //!
-//! One [`Cluster`] holds all state; [`Cluster::node`] gives a member's view of it, which is what implements
-//! [`Tracker`]. It leases one piece at a time, introduces everybody to everybody and never forgets, so it shows what the
-//! interface means, not how to be fast.
+//! One [`Cluster`] holds all state. [`Cluster::node`] returns a member's view of it, which
+//! implements [`Tracker`]. This tracker leases one piece at a time, introduces all members to each
+//! other and never expires state. It illustrates the interface and is not meant to be fast.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,10 +15,10 @@ use crate::{
     TrackerError,
 };
 
-/// When to ask again while others fetch.
+/// Retry interval while other members fetch.
 const RETRY: Duration = Duration::from_millis(10);
 
-/// Leases of this tracker never lapse: a member that dies is taken out with ServiceDown.
+/// Leases never expire here. A dead member is removed with ServiceDown.
 const LAPSE: Duration = Duration::MAX;
 
 /// The state that all members share.
@@ -31,7 +31,7 @@ struct Task {
     members: BTreeMap<NodeId, BTreeSet<PieceIndex>>,
     leases: BTreeMap<LeaseId, (NodeId, PieceIndex)>,
     next_lease: u64,
-    /// (who complained, about whom)
+    /// Pairs of (reporter, reported peer).
     blamed: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -43,7 +43,7 @@ pub struct MemoryTracker {
 }
 
 impl Cluster {
-    /// The tracker as `me` sees it.
+    /// Returns the tracker for member `me`.
     #[must_use]
     pub fn node(&self, me: NodeId) -> MemoryTracker {
         MemoryTracker {
@@ -64,7 +64,7 @@ impl Task {
         }
     }
 
-    /// Leases the first piece of each run, since a lease is one piece here, if it is free.
+    /// Leases the first piece of each run, if it is free. A lease covers only one piece here.
     fn adopt(&mut self, node: NodeId, runs: &[PieceRange]) -> Vec<Lease> {
         self.leases.retain(|_, (holder, _)| *holder != node);
         let mut leases = Vec::new();

@@ -1,17 +1,17 @@
-//! A registry that wants to be left alone.
+//! Backoff that a registry has requested.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A registry without its name: members need to know whether they ask the same one, not which.
+/// An opaque registry identifier. Members only need to know whether they use the same registry.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct RegistryTag(pub u64);
 
 impl RegistryTag {
-    /// The tag of the registry at `origin`, `scheme://host:port` in one spelling per registry.
+    /// Returns the tag for `origin`, which must be a canonical `scheme://host:port`.
     #[must_use]
     pub fn of(origin: &str) -> Self {
         let hash = blake3::hash(origin.as_bytes());
@@ -21,12 +21,12 @@ impl RegistryTag {
     }
 }
 
-/// A registry has asked to be left alone (429 or 503 with `Retry-After`).
+/// A registry's request to back off (429 or 503 with `Retry-After`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
-    /// Which one.
+    /// The registry.
     pub registry: RegistryTag,
-    /// For how long from now.
+    /// The remaining time.
     pub left: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! Who takes part.
+//! Member identities and roles.
 
 use std::fmt;
 
@@ -6,15 +6,16 @@ use serde::{Deserialize, Serialize};
 
 /// A member of the cluster: the first 16 bytes of the BLAKE3 hash of its public key.
 ///
-/// Made anew at each start of an agent, so a restarted node is another member and old promises do not bind it.
+/// An agent generates a new id at each start. A restarted node is therefore a new member, with no
+/// obligations from its previous run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId([u8; Self::BYTES]);
 
 impl NodeId {
-    /// Length of an id: long enough that nobody finds a second key for it, short enough for gossip packets.
+    /// Length of an id: long enough to resist second preimages, short enough for gossip packets.
     pub const BYTES: usize = 16;
 
-    /// The id of the holder of `public_key`.
+    /// Derives the id from `public_key`.
     #[must_use]
     pub fn of_key(public_key: &[u8; 32]) -> Self {
         let mut id = [0; Self::BYTES];
@@ -37,7 +38,7 @@ impl NodeId {
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Eight digits tell the members of a cluster apart in a log line.
+        // Eight digits are enough to distinguish members in a log.
         for byte in &self.0[..4] {
             write!(f, "{byte:02x}")?;
         }
@@ -51,15 +52,15 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// What a member is there for.
+/// The role of a member.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// An agent beside a container runtime.
+    /// An agent that runs alongside a container runtime.
     #[default]
     Node,
-    /// A stable member that others bootstrap from and that is preferred as a home.
+    /// A stable member that is used for bootstrapping and is preferred as a home.
     Seed,
 }

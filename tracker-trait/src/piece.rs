@@ -1,4 +1,4 @@
-//! In what portions a task is moved, and how a portion proves that it is the right one.
+//! Pieces, sets of pieces, and the proofs that authenticate them.
 
 use std::fmt;
 
@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::peer::NodeId;
 
-/// The position of a piece in its task, from 0.
+/// The zero-based position of a piece in its task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PieceIndex(pub u32);
 
-/// A run of neighbouring pieces; an empty one in a message is a [`Mark`](crate::Mark).
+/// A run of consecutive pieces. In a message, an empty run is a [`Mark`](crate::Mark).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PieceRange {
     /// The first piece.
     pub first: PieceIndex,
-    /// How many pieces.
+    /// The number of pieces.
     pub count: u32,
 }
 
@@ -37,7 +37,7 @@ impl PieceRange {
         piece.0 >= self.first.0 && piece.0 < self.end()
     }
 
-    /// Neighbouring indices gathered into runs. `pieces` must be sorted.
+    /// Merges consecutive indices into runs. `pieces` must be sorted.
     #[must_use]
     pub fn gather(pieces: impl IntoIterator<Item = PieceIndex>) -> Vec<Self> {
         let mut runs: Vec<Self> = Vec::new();
@@ -54,18 +54,18 @@ impl PieceRange {
     }
 }
 
-/// Bytes in a piece: between 4 KiB and 16 MiB.
+/// The size of a piece in bytes, from 4 KiB to 16 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct PieceSize(u32);
 
 impl PieceSize {
-    /// Below this the header of a piece outweighs what it is good for.
+    /// The smallest size. Below it, the per-piece header costs too much.
     pub const MIN_BYTES: u32 = 4 * 1024;
-    /// What an agent is prepared to hold in memory for one piece.
+    /// The largest size, which bounds the memory that an agent needs for one piece.
     pub const MAX_BYTES: u32 = 16 * 1024 * 1024;
 
-    /// A piece size, if `bytes` is within the bounds.
+    /// Returns `None` if `bytes` is out of range.
     #[must_use]
     pub const fn new(bytes: u32) -> Option<Self> {
         if bytes >= Self::MIN_BYTES && bytes <= Self::MAX_BYTES {
@@ -91,7 +91,7 @@ impl PieceSize {
 impl TryFrom<u32> for PieceSize {
     type Error = &'static str;
     fn try_from(bytes: u32) -> Result<Self, Self::Error> {
-        Self::new(bytes).ok_or("a piece has 4 KiB to 16 MiB")
+        Self::new(bytes).ok_or("the piece size must be between 4 KiB and 16 MiB")
     }
 }
 
@@ -106,7 +106,7 @@ impl From<PieceSize> for u32 {
 pub struct PieceDigest([u8; 32]);
 
 impl PieceDigest {
-    /// The digest of these bytes.
+    /// Hashes `bytes`.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         Self(*blake3::hash(bytes).as_bytes())
@@ -134,17 +134,17 @@ impl fmt::Debug for PieceDigest {
     }
 }
 
-/// Who vouches for a piece: the member that fetched it from the registry.
+/// The member that fetched a piece from the registry and vouches for it.
 ///
-/// The tag shows that the key belongs to a member without asking anybody, so proofs outlive the member that made them
-/// and travel faster than gossip.
+/// The tag proves offline that the key belongs to a member. A proof therefore outlives its signer
+/// and does not have to wait for gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Signer {
     /// Ed25519 public key.
     pub public_key: [u8; 32],
-    /// Boot epoch of the member that the key was made for.
+    /// The boot epoch in which the key was generated.
     pub epoch: u64,
-    /// MAC under the cluster's secret over key, cluster and epoch.
+    /// MAC over key, cluster and epoch, keyed with the cluster secret.
     pub tag: [u8; 16],
 }
 
@@ -156,14 +156,16 @@ impl Signer {
     }
 }
 
-/// What travels with a piece: its digest, signed by the member that fetched it from the registry.
+/// The digest of a piece, signed by the member that fetched it from the registry. It is sent with
+/// the piece.
 ///
-/// The signature covers the task, the index, the cut and the digest, so a proof cannot be moved to another piece.
+/// The signature covers the task, index, piece layout and digest, so a proof cannot be reused for
+/// another piece.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PieceProof {
     /// BLAKE3 of the piece.
     pub digest: PieceDigest,
-    /// Who fetched it.
+    /// The member that fetched the piece.
     pub signer: Signer,
     /// First half of the Ed25519 signature (serde derives arrays of up to 32).
     signature_r: [u8; 32],
@@ -172,7 +174,7 @@ pub struct PieceProof {
 }
 
 impl PieceProof {
-    /// Puts a proof together; whether the signature is right is not checked here.
+    /// Assembles a proof without verifying the signature.
     #[must_use]
     pub fn new(digest: PieceDigest, signer: Signer, signature: &[u8; 64]) -> Self {
         let (mut signature_r, mut signature_s) = ([0; 32], [0; 32]);
@@ -202,10 +204,10 @@ impl fmt::Debug for PieceProof {
     }
 }
 
-/// A set of pieces of one task: one bit each.
+/// A set of pieces of one task, one bit per piece.
 ///
-/// Its length is fixed when it is made; indices past the end are absent and setting them is a no-op, so a bitmap from
-/// the wire cannot grow memory.
+/// The length is fixed at construction. Indices past the end are absent and inserting them is a
+/// no-op, so a bitmap from the wire cannot grow.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "WireBitmap", into = "WireBitmap")]
 pub struct Bitmap {
@@ -220,7 +222,8 @@ struct WireBitmap {
     words: Vec<u64>,
 }
 
-/// The bits that are set, a word at a time: a downloader goes through its bitmaps at every event.
+/// Iterates over the set bits a word at a time, since a downloader scans its bitmaps on every
+/// event.
 fn ones(words: impl Iterator<Item = u64>) -> impl Iterator<Item = PieceIndex> {
     words.zip(0u32..).flat_map(|(mut word, at)| {
         std::iter::from_fn(move || {
@@ -232,7 +235,8 @@ fn ones(words: impl Iterator<Item = u64>) -> impl Iterator<Item = PieceIndex> {
 }
 
 impl Bitmap {
-    /// Bound on the pieces of a task: a bitmap of 8 KiB, 256 GiB in pieces of 4 MiB. Larger blobs pass through.
+    /// Maximum pieces per task: an 8 KiB bitmap, or 256 GiB in 4 MiB pieces. Larger blobs bypass
+    /// the swarm.
     pub const PIECES_MAX: u32 = 65_536;
 
     /// The empty set for a task of `pieces` pieces, at most [`Self::PIECES_MAX`].
@@ -256,19 +260,19 @@ impl Bitmap {
         bitmap
     }
 
-    /// How many pieces the task has.
+    /// The number of pieces in the task.
     #[must_use]
     pub const fn pieces(&self) -> u32 {
         self.pieces
     }
 
-    /// How many pieces are in the set.
+    /// The number of pieces in the set.
     #[must_use]
     pub const fn count(&self) -> u32 {
         self.count
     }
 
-    /// Whether nothing is in the set.
+    /// Whether the set is empty.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.count == 0
@@ -288,7 +292,7 @@ impl Bitmap {
             .is_some_and(|word| word >> (piece.0 % 64) & 1 == 1)
     }
 
-    /// Adds a piece; tells whether it was new.
+    /// Adds a piece and returns whether it was new.
     pub fn insert(&mut self, piece: PieceIndex) -> bool {
         if piece.0 >= self.pieces || self.contains(piece) {
             return false;
@@ -298,7 +302,7 @@ impl Bitmap {
         true
     }
 
-    /// Takes a piece out; tells whether it was there.
+    /// Removes a piece and returns whether it was present.
     pub fn remove(&mut self, piece: PieceIndex) -> bool {
         if !self.contains(piece) {
             return false;
@@ -319,7 +323,7 @@ impl Bitmap {
         ones(self.words.iter().map(|word| !word)).take_while(move |piece| piece.0 < pieces)
     }
 
-    /// Whether a piece is in both sets.
+    /// Whether the two sets share a piece.
     #[must_use]
     pub fn intersects(&self, other: &Self) -> bool {
         self.words
@@ -333,7 +337,7 @@ impl Bitmap {
         self.combine(other, |one, other| one | other);
     }
 
-    /// Takes the pieces of another set of the same length out.
+    /// Removes the pieces of another set of the same length.
     pub fn remove_all(&mut self, other: &Self) {
         self.combine(other, |one, other| one & !other);
     }
@@ -347,7 +351,7 @@ impl Bitmap {
         }
     }
 
-    /// The pieces that are in `other` as well, in order.
+    /// The pieces that are also in `other`, in order.
     pub fn common<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = PieceIndex> + 'a {
         ones(
             self.words
@@ -357,7 +361,7 @@ impl Bitmap {
         )
     }
 
-    /// How many pieces from the start are there without a gap.
+    /// The number of consecutive pieces present from index 0.
     #[must_use]
     pub fn prefix(&self) -> u32 {
         self.missing().next().map_or(self.pieces, |piece| piece.0)
@@ -375,7 +379,7 @@ impl TryFrom<WireBitmap> for Bitmap {
     fn try_from(wire: WireBitmap) -> Result<Self, Self::Error> {
         if wire.pieces > Bitmap::PIECES_MAX || wire.words.len() != wire.pieces.div_ceil(64) as usize
         {
-            return Err("a bitmap's words do not fit its length");
+            return Err("the bitmap's word count does not match its length");
         }
         let spare = (wire.words.len() * 64) as u32 - wire.pieces;
         if spare > 0
@@ -384,7 +388,7 @@ impl TryFrom<WireBitmap> for Bitmap {
                 .last()
                 .is_some_and(|word| word >> (64 - spare) != 0)
         {
-            return Err("a bitmap has bits past its end");
+            return Err("the bitmap has bits set past its end");
         }
         let count = wire.words.iter().map(|word| word.count_ones()).sum();
         Ok(Self {

@@ -1,4 +1,4 @@
-//! What a downloader says to the home of a task, and what the home answers.
+//! Requests from a downloader to a task's home, and the home's responses.
 
 use std::time::Duration;
 
@@ -10,16 +10,18 @@ use crate::peer::NodeId;
 use crate::piece::{Bitmap, PieceIndex, PieceRange};
 use crate::task::{Geometry, TaskId};
 
-/// What a caller says beside a list of runs: an empty run before the others. Whoever does not know a mark sees that there is nothing
-/// in it, so that members of all versions understand each other.
+/// A flag on a list of runs, encoded as an empty run at its start.
+///
+/// A member that does not know the flag sees only an empty run, so all versions interoperate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// Of [`PullPieceRequest::lacking`]: the caller wants nothing but these pieces, and a reader waits for them.
+    /// On [`PullPieceRequest::lacking`]: the caller wants only these pieces, and a reader is
+    /// waiting for them.
     Only,
-    /// Of [`PullPieceRequest::lacking`]: the caller's next request may be the last that the registry grants it. It is to be lent what
-    /// one request can bring.
+    /// On [`PullPieceRequest::lacking`]: the caller's next request may be the last that the
+    /// registry allows. The lease should cover as much as one request can fetch.
     Last,
-    /// Of [`RegisterRequest::runs`]: the registry gives the blob only as a whole, in one response from the first byte to the last.
+    /// On [`RegisterRequest::runs`]: the registry serves the blob only whole, in a single response.
     Whole,
 }
 
@@ -31,12 +33,12 @@ impl Mark {
         }
     }
 
-    /// Marks a list.
+    /// Adds this mark to `runs`.
     pub fn put(self, runs: &mut Vec<PieceRange>) {
         runs.insert(0, self.run());
     }
 
-    /// Whether a list is so marked.
+    /// Whether `runs` carries this mark.
     #[must_use]
     pub fn is_on(self, runs: &[PieceRange]) -> bool {
         runs.iter()
@@ -48,28 +50,29 @@ impl Mark {
     const KINDS: usize = 3;
 }
 
-/// "I want this task", or "I hold this task".
+/// Registers the caller as a downloader or holder of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterRequest {
     /// The task.
     pub task: TaskId,
-    /// How the caller cuts the blob, if it knows its length.
+    /// The caller's piece layout, if it knows the blob's length.
     pub geometry: Option<Geometry>,
-    /// What the caller holds already; `None` is nothing.
+    /// The pieces that the caller already holds, if any.
     pub have: Option<Bitmap>,
-    /// Whether the caller has another home of this task, or had one: leases of that may be running, so a home that hears of
-    /// the task in this way waits for those who hold them before it lends anything but what a reader waits for.
+    /// Whether the caller has or had another home for this task. That home's leases may still be
+    /// active. A home that first learns of the task this way waits for their holders, and meanwhile
+    /// leases only pieces that a reader is waiting for.
     pub moved: bool,
-    /// What the caller is fetching from the registry at this moment, under another home's leases or none: the pieces that have
-    /// not arrived. At most [`Self::RUNS_MAX`]. It may have a [`Mark`].
+    /// The outstanding pieces that the caller is fetching from the registry, under another home's
+    /// leases or without one. At most [`Self::RUNS_MAX`] runs. May carry a [`Mark`].
     pub runs: Vec<PieceRange>,
 }
 
 impl RegisterRequest {
-    /// Bound on `runs`: what a downloader fetches at a time, and as much again.
+    /// Limit on `runs`: twice the number that a downloader fetches concurrently.
     pub const RUNS_MAX: usize = 16;
 
-    /// The first call of somebody who fetches nothing yet.
+    /// The first request of a member that is not fetching yet.
     #[must_use]
     pub fn new(task: TaskId, geometry: Option<Geometry>, have: Option<Bitmap>) -> Self {
         Self {
@@ -82,82 +85,87 @@ impl RegisterRequest {
     }
 }
 
-/// What the home knows of a task.
+/// The home's view of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterResponse {
     /// The task.
     pub task: TaskId,
-    /// How the task is cut; `None` while nobody knows its length. Binding for the caller where it is given.
+    /// The piece layout, which the caller must use. `None` while the length is unknown.
     pub geometry: Option<Geometry>,
-    /// Members to exchange pieces with, at most a neighbourhood; never the caller.
+    /// Members to exchange pieces with: at most one neighbourhood, excluding the caller.
     pub neighbours: Vec<NodeId>,
-    /// Whether the caller shall tell the whole cluster, by gossip, that it has the task.
+    /// Whether the caller should advertise the task to the cluster by gossip.
     pub advertise: bool,
-    /// The leases under which the caller's `runs` go on, each for the beginning of one of them: up to the first piece that
-    /// somebody else fetches or holds. A run without one shall stop.
+    /// Leases for the caller's `runs`. Each covers the start of one run, up to the first piece that
+    /// another member fetches or holds. A run without a lease must stop.
     pub leases: Vec<Lease>,
 }
 
-/// "What shall I do next?"
+/// Asks the home for the next step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PullPieceRequest {
     /// The task.
     pub task: TaskId,
-    /// What the caller holds; `None` is nothing.
+    /// The pieces that the caller holds, if any.
     pub have: Option<Bitmap>,
-    /// Pieces that the caller wants and that no neighbour of its offers; at most [`Self::LACKING_MAX`]. The `urgent` one is among
-    /// them also where a single neighbour offers it and does not give it. It may have [`Mark`]s.
+    /// Wanted pieces that none of the caller's neighbours offers, in at most [`Self::LACKING_MAX`]
+    /// runs. The `urgent` piece is also listed if a single neighbour offers it but does not serve
+    /// it. May carry [`Mark`]s.
     pub lacking: Vec<PieceRange>,
-    /// The piece that a client of the caller is waiting for at this moment, if the wait has used up its budget.
+    /// The piece that one of the caller's clients is waiting for, once the wait has exceeded its
+    /// budget.
     pub urgent: Option<PieceIndex>,
-    /// Whether the caller can fetch from the registry: it has a free request, and its client's credentials are good.
+    /// Whether the caller can fetch from the registry: it has a free request slot and valid client
+    /// credentials.
     pub can_fetch: bool,
-    /// The registry that the caller would ask, said where the home has told of a pause that is not meant for it.
+    /// The caller's registry. Set after the home has reported a pause of a different registry.
     pub registry: Added<RegistryTag>,
 }
 
 impl PullPieceRequest {
-    /// Bound on `lacking`: what is beyond waits for the next call.
+    /// Limit on `lacking`. Further runs wait for the next call.
     pub const LACKING_MAX: usize = 64;
 }
 
-/// The home's answer to [`PullPieceRequest`].
+/// The response to [`PullPieceRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PullPieceResponse {
-    /// Fetch these pieces from the registry; nobody else will.
+    /// Fetch these pieces from the registry. No other member will.
     Lease(Lease),
-    /// Ask these members for pieces that were lacking.
+    /// Request the missing pieces from these members.
     Pieces(Vec<PieceSource>),
-    /// Nothing yet: others are fetching. Ask again after `retry_after`.
+    /// Other members are fetching. Retry after `retry_after`.
     Wait {
-        /// When to ask again, if nothing has come by itself.
+        /// The delay before a retry, if no piece arrives in the meantime.
         retry_after: Duration,
         /// Members to exchange pieces with meanwhile.
         neighbours: Vec<NodeId>,
-        /// The registry that nobody is to ask before this time is over. Whoever asks another says which.
+        /// A registry that no member may contact until the pause ends. A caller that uses a
+        /// different registry names it in its next request.
         paused: Added<Pause>,
     },
-    /// The caller holds everything.
+    /// The caller holds all pieces.
     Finish {
-        /// The cut of the finished task.
+        /// The piece layout of the finished task.
         geometry: Geometry,
     },
 }
 
-/// Names a lease at the home that gave it.
+/// Identifies a lease at the home that granted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LeaseId(pub u64);
 
 /// The right, and the duty, to fetch a run of pieces from the registry.
 ///
-/// It lapses when no piece of it is reported for `lapse`; what is left of it then goes to another member.
+/// A lease expires if no progress is reported for `lapse`. Its remaining pieces then go to another
+/// member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// The lease's name, unique at its home.
+    /// The id, unique at the home.
     pub id: LeaseId,
     /// The pieces.
     pub pieces: PieceRange,
-    /// How long it lives without progress.
+    /// How long the lease lasts without progress.
     pub lapse: Duration,
 }
 
@@ -166,76 +174,79 @@ pub struct Lease {
 pub struct PieceSource {
     /// The member.
     pub node: NodeId,
-    /// What it has.
+    /// Its pieces.
     pub pieces: PieceRange,
 }
 
-/// "I hold these pieces now."
+/// Reports pieces that the caller now holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportPieceRequest {
     /// The task.
     pub task: TaskId,
-    /// The lease that the pieces were fetched under, if one was.
+    /// The lease that the pieces were fetched under, if any.
     pub lease: Option<LeaseId>,
-    /// The pieces; empty with a lease renews it (bytes came, a piece is not full yet).
+    /// The pieces. An empty list renews the lease: bytes are arriving, but no piece is complete
+    /// yet.
     pub pieces: Vec<PieceRange>,
-    /// Whether the caller gives the rest of the lease back, for example since its credentials are not good enough.
+    /// Whether the caller releases the rest of the lease, for example because its credentials are
+    /// insufficient.
     pub release: bool,
-    /// It gives the lease back because the registry has asked to be left alone; or keeps it, and the registry has taken the request
-    /// and not begun to answer, so that others shall not ask for the same. Believed of whoever has that lease.
+    /// With `release`, the registry has asked for a backoff. Without it, the registry has accepted
+    /// the request but has not started to respond, and other members should not send the same
+    /// request. The home accepts this only from the lease holder.
     pub pause: Added<Pause>,
 }
 
-/// The home's answer to [`ReportPieceRequest`].
+/// The response to [`ReportPieceRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportPieceResponse {
-    /// Whether the lease is still the caller's.
+    /// Whether the caller still holds the lease.
     pub lease: LeaseState,
-    /// Whether the caller shall tell the whole cluster, by gossip, that it has the task.
+    /// Whether the caller should advertise the task to the cluster by gossip.
     pub advertise: bool,
 }
 
-/// What became of a lease.
+/// The state of a lease after a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseState {
-    /// The caller named none.
+    /// The report named no lease.
     None,
-    /// It is the caller's, and renewed.
+    /// The caller holds the lease, and it was renewed.
     Held,
-    /// It is over: every piece arrived, it was given back, or it lapsed and others have the rest. Stop fetching.
+    /// The lease was completed, was released, or expired and was reassigned. Stop fetching.
     Over,
 }
 
-/// "I leave this task": the caller's service for it is down.
+/// Withdraws the caller from a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceDownRequest {
     /// The task.
     pub task: TaskId,
 }
 
-/// "This member failed me."
+/// Reports a peer that failed the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientErrorRequest {
     /// The task.
     pub task: TaskId,
     /// The member that failed.
     pub peer: NodeId,
-    /// The pieces that were asked for.
+    /// The requested pieces.
     pub pieces: Vec<PieceRange>,
-    /// How it failed.
+    /// The kind of failure.
     pub kind: ErrorKind,
 }
 
-/// How a member failed another. The first two are Dragonfly v1's.
+/// The kinds of peer failure. The first two come from Dragonfly v1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ErrorKind {
-    /// It does not have what it offered (v1: `FILE_NOT_EXIST`).
+    /// The peer lacks a piece that it offered (v1: `FILE_NOT_EXIST`).
     NotFound,
-    /// What it sent does not match its digest or signature (v1: `FILE_MD5_NOT_MATCH`).
+    /// The peer's data does not match its digest or signature (v1: `FILE_MD5_NOT_MATCH`).
     Mismatch,
-    /// It could not be reached, broke off or did not answer in time.
+    /// The peer was unreachable, aborted the transfer or timed out.
     Unreachable,
-    /// Nothing has come from it for a moment, while it owed an answer.
+    /// The peer was briefly silent while a response was pending.
     Silent,
 }
 

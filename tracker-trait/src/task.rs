@@ -1,5 +1,7 @@
-//! What is moved: a task is a blob, whatever name or registry it is asked for under; what one source gives as a blob; or a version
-//! of a file.
+//! Task identifiers and piece layouts.
+//!
+//! A task is a blob under any name and from any registry, a blob as served by one source, or one
+//! version of a file.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,33 +11,37 @@ use serde::{Deserialize, Serialize};
 use crate::digest::{self, Digest, DigestError};
 use crate::piece::{Bitmap, PieceIndex, PieceSize};
 
-/// What the name of a file begins with that has no digest. Members exchange digests alone, so such a name has the form of a SHA-512;
-/// no content hashes to this by chance.
+/// Prefix of the id of a file without a digest. Members exchange only digests, so the id has the
+/// form of a SHA-512. No content hashes to this prefix by chance.
 const FILE_MARK: [u8; 32] = *b"darter: a file without a digest.";
 
-/// How such a name is written.
+/// Prefix of a file id in text form.
 const FILE_PREFIX: &str = "file:";
 
-/// What the name of a claimed blob begins with. The source and the SHA-256 follow, so that every member can compare the bytes.
+/// Prefix of the id of a claimed blob. The source and the SHA-256 follow, so every member can
+/// verify the bytes.
 const CLAIM_MARK: [u8; 16] = *b"darter: a claim.";
 
-/// Stands between the digest and the source where such a name is written.
+/// Separates the digest from the source in the text form of a claimed blob's id.
 const CLAIM_SEPARATOR: char = '@';
 
-/// Names a task: the digest of the blob, so that one layer under two names is moved once; the same with a source, while nobody
-/// vouches that the source has that blob; or one version of a file whose digest nobody knows.
+/// Identifies a task. There are three kinds:
+///
+/// - A blob's digest. A layer that has two names is transferred once.
+/// - A digest and a source, as long as it is unconfirmed that the source has that blob.
+/// - One version of a file with an unknown digest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TaskId(Digest);
 
 impl TaskId {
-    /// The task of moving the blob with this digest.
+    /// The task for the blob with this digest.
     #[must_use]
     pub const fn blob(digest: Digest) -> Self {
         Self(digest)
     }
 
-    /// The task of moving a file without a digest. `version` is a hash over all that tells it from other files and from
-    /// other versions of itself.
+    /// The task for a file without a digest. `version` is a hash of everything that distinguishes
+    /// this version from other files and other versions.
     #[must_use]
     pub fn file(version: [u8; 32]) -> Self {
         let mut name = [0; 64];
@@ -44,8 +50,9 @@ impl TaskId {
         Self(Digest::Sha512(name))
     }
 
-    /// The task of moving what `source` gives as the blob with this SHA-256. Only who asks the same source takes part: bytes of the
-    /// blob that others have do not reach it, and its own bytes do not reach others.
+    /// The task for the blob that `source` serves under this SHA-256. Only members that use the
+    /// same source take part. No bytes are shared with other tasks for the same blob, in either
+    /// direction.
     #[must_use]
     pub fn claimed(sha256: [u8; 32], source: [u8; 16]) -> Self {
         let mut name = [0; 64];
@@ -55,13 +62,13 @@ impl TaskId {
         Self(Digest::Sha512(name))
     }
 
-    /// What the task is called among members and on disk.
+    /// The task's name on the wire and on disk.
     #[must_use]
     pub const fn digest(&self) -> &Digest {
         &self.0
     }
 
-    /// The digest that the finished bytes must have; none of a file that was named by its version.
+    /// The expected digest of the content, or `None` for a file that is named by its version.
     #[must_use]
     pub fn content(&self) -> Option<Digest> {
         match self.claim() {
@@ -107,7 +114,7 @@ fn write_hex(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
 }
 
-/// Reads what [`fmt::Display`] writes.
+/// Parses the output of [`fmt::Display`].
 impl FromStr for TaskId {
     type Err = DigestError;
 
@@ -131,7 +138,7 @@ impl fmt::Debug for TaskId {
     }
 }
 
-/// How a blob is cut: its length and the size of its pieces. Every member of a task uses the same.
+/// The piece layout of a blob: its length and piece size. All members of a task use the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "(u64, PieceSize)", into = "(u64, PieceSize)")]
 pub struct Geometry {
@@ -139,14 +146,14 @@ pub struct Geometry {
     piece_size: PieceSize,
 }
 
-/// Why length and piece size do not fit together. The sender's mistake; nothing changed.
+/// An invalid combination of length and piece size. The sender is at fault, and no state changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum GeometryError {
-    /// Blobs without bytes never enter the swarm.
-    #[error("a task has at least one byte")]
+    /// Empty blobs never enter the swarm.
+    #[error("a task must have at least one byte")]
     Empty,
     /// More pieces than a bitmap may hold.
-    #[error("{length} bytes are more than {max} pieces of this size", max = Geometry::PIECES_MAX)]
+    #[error("{length} bytes need more than {max} pieces of this size", max = Geometry::PIECES_MAX)]
     TooManyPieces {
         /// The blob's length in bytes.
         length: u64,
@@ -154,13 +161,13 @@ pub enum GeometryError {
 }
 
 impl Geometry {
-    /// Bound on the pieces of a task.
+    /// Maximum pieces per task.
     pub const PIECES_MAX: u32 = Bitmap::PIECES_MAX;
 
-    /// A cut of `length` bytes into pieces of `piece_size`.
+    /// Divides `length` bytes into pieces of `piece_size`.
     ///
     /// # Errors
-    /// If there are no bytes, or more than [`Self::PIECES_MAX`] pieces.
+    /// Fails if `length` is 0 or needs more than [`Self::PIECES_MAX`] pieces.
     pub fn new(length: u64, piece_size: PieceSize) -> Result<Self, GeometryError> {
         if length == 0 {
             return Err(GeometryError::Empty);
@@ -183,7 +190,7 @@ impl Geometry {
         self.piece_size
     }
 
-    /// How many pieces there are, at least 1.
+    /// The number of pieces, at least 1.
     #[must_use]
     pub fn pieces(&self) -> u32 {
         // Bounded by PIECES_MAX in `new`.
@@ -202,13 +209,13 @@ impl Geometry {
         piece.0 < self.pieces()
     }
 
-    /// Where a piece begins, in bytes from the start of the blob.
+    /// The byte offset of `piece` in the blob.
     #[must_use]
     pub fn offset(&self, piece: PieceIndex) -> u64 {
         u64::from(piece.0) * u64::from(self.piece_size.bytes())
     }
 
-    /// How many bytes a piece has: the piece size, or what is left for the last one; 0 past the end.
+    /// The length of `piece` in bytes. The last piece may be short. Returns 0 past the end.
     #[must_use]
     pub fn piece_length(&self, piece: PieceIndex) -> u32 {
         let left = self.length.saturating_sub(self.offset(piece));
@@ -235,10 +242,11 @@ impl From<Geometry> for (u64, PieceSize) {
     }
 }
 
-/// How the piece size of a task is chosen from its length.
+/// The rule that derives a task's piece size from its length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PieceSizeRule {
-    /// The next power of two above length / 1024, between 256 KiB and 4 MiB: small layers still pipeline.
+    /// The next power of two above length / 1024, clamped to 256 KiB to 4 MiB. Small layers are
+    /// still pipelined.
     #[default]
     Auto,
     /// Dragonfly v1's rule: 4 MiB up to 200 MiB, then length / 100 MiB + 2 MiB, at most 15 MiB.
@@ -281,7 +289,7 @@ mod tests {
         assert_eq!(
             TaskId::blob(*file.digest()),
             file,
-            "as members say it to each other"
+            "the wire form round-trips"
         );
         for task in [blob, file] {
             assert_eq!(task.to_string().parse(), Ok(task));
@@ -303,7 +311,7 @@ mod tests {
         assert_eq!(
             TaskId::blob(*one.digest()),
             one,
-            "as members say it to each other"
+            "the wire form round-trips"
         );
         for wrong in [
             format!("{digest}@01"),

@@ -1,7 +1,8 @@
-//! Who of a task's members is introduced to whom: a random graph whose degrees are even, mostly within zones.
+//! The neighbour graph of a task: a random graph with balanced degrees and most edges within zones.
 //!
-//! A few poorly connected nodes are the whole tail of a pull, and more neighbours than [`DEGREE`] do not make it faster. Traffic
-//! between zones is expensive, so a member knows few beyond its own, but never none.
+//! A few poorly connected nodes cause the whole tail of a pull, while more than [`DEGREE`]
+//! neighbours bring no speedup. Cross-zone traffic is expensive, so a member has few neighbours in
+//! other zones, but always some.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,46 +10,49 @@ use std::collections::{BTreeMap, BTreeSet};
 use darter_tracker::NodeId;
 use rand::{Rng, RngExt as _};
 
-/// Neighbours that a downloader is introduced to. More do not make it faster; fewer leave poorly connected nodes, which
-/// are the whole tail: with 16, some of a thousand nodes know mostly slow ones, and are done later.
+/// Target number of neighbours. More bring no speedup. Fewer leave poorly connected nodes, which
+/// cause the whole tail: with 16, some of a thousand nodes have mostly slow neighbours and finish
+/// later.
 pub const DEGREE: usize = 20;
 
-/// Neighbours that a newcomer is introduced to at once; it has the others by being introduced to who comes after it. Were it to have
-/// them all at once, nobody would be left to know but those who came just before: a chain, through which a piece would
-/// need many steps to the other end.
+/// Neighbours that a newcomer gets immediately. It gains the rest as later members are introduced
+/// to it. If it got all at once, only the most recent members would have free capacity. The graph
+/// would become a chain, and a piece would need many hops to cross it.
 pub const DEGREE_NEW: usize = DEGREE / 2;
 
-/// Neighbours beyond which a downloader is introduced to nobody else: the first to come would know everybody.
+/// A member with this many neighbours is not introduced further. Otherwise the first member would
+/// be everyone's neighbour.
 pub const DEGREE_MAX: usize = DEGREE + DEGREE / 2;
 
-/// Neighbours in other zones that a member is introduced to, if it has enough in its own: with one, a zone would wait for that
-/// one whenever it is slow.
+/// Neighbours in other zones for a member that has enough in its own. With only one, a zone would
+/// stall whenever that neighbour is slow.
 pub const FOREIGN: usize = 4;
 
-/// Neighbours in other zones at most, for one that has few in its own or is asked by such.
+/// Limit on neighbours in other zones. It applies to a member with few in its own zone, and to the
+/// members that it is introduced to.
 pub const FOREIGN_MAX: usize = DEGREE / 2;
 
-/// The number of a zone; 0 is none.
+/// A zone number. 0 means no zone.
 pub type Zone = u16;
 
-/// The graph.
+/// The neighbour graph.
 #[derive(Debug, Default)]
 pub struct Introductions {
     members: BTreeMap<NodeId, Member>,
-    /// By zone, in random order: those who may be introduced to others.
+    /// Members that can take more neighbours, by zone and in random order.
     open: BTreeMap<Zone, BTreeSet<(u64, NodeId)>>,
 }
 
 #[derive(Debug)]
 struct Member {
     zone: Zone,
-    /// Drawn at its entry: where it stands among the others.
+    /// A random sort key, drawn when the member joins.
     draw: u64,
     knows: BTreeSet<NodeId>,
 }
 
 impl Introductions {
-    /// Takes a member in; one that is there already stays as it is.
+    /// Adds a member, unless it is already present.
     pub fn enter(&mut self, node: NodeId, zone: Zone, draw: u64) {
         if let Entry::Vacant(place) = self.members.entry(node) {
             place.insert(Member {
@@ -60,7 +64,7 @@ impl Introductions {
         }
     }
 
-    /// Forgets a member.
+    /// Removes a member.
     pub fn leave(&mut self, node: NodeId) {
         let Some(member) = self.members.get(&node) else {
             return;
@@ -79,7 +83,7 @@ impl Introductions {
         }
     }
 
-    /// Everybody whom `node` knows and who is not in `without`.
+    /// Returns the neighbours of `node`, except those in `without`.
     #[must_use]
     pub fn known(&self, node: NodeId, without: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let known = self
@@ -93,8 +97,8 @@ impl Introductions {
             .collect()
     }
 
-    /// Introduces `node` to random others until it knows `degree`, at most [`DEGREE`], and names those. Nobody is introduced to who
-    /// is in `without`.
+    /// Introduces `node` to random members until it has `degree` neighbours, at most [`DEGREE`],
+    /// and returns the new ones. Skips members in `without`.
     pub fn introduce(
         &mut self,
         node: NodeId,
@@ -109,7 +113,7 @@ impl Introductions {
         let foreign = self.foreign(node);
         let own = known.len() - foreign;
         let elsewhere = || self.open.iter().filter(|(other, _)| **other != zone);
-        // Places for other zones are kept free only where there are any.
+        // Reserve slots for other zones only if there are any.
         let kept = if elsewhere().next().is_some() {
             FOREIGN.saturating_sub(foreign)
         } else {
@@ -135,7 +139,7 @@ impl Introductions {
         for (_, open) in elsewhere() {
             draw(open, others.len() + wanted, fit, &mut others, rng);
         }
-        // As many of each zone as of any other: names are random.
+        // Ids are random, so no zone is favoured.
         let first = NodeId::from_bytes(rng.random());
         chosen.extend(
             others
@@ -150,7 +154,7 @@ impl Introductions {
         chosen.into_iter().collect()
     }
 
-    /// How many that a member knows stand in other zones.
+    /// Counts a member's neighbours in other zones.
     fn foreign(&self, node: NodeId) -> usize {
         let Some(member) = self.members.get(&node) else {
             return 0;
@@ -163,7 +167,7 @@ impl Introductions {
         member.knows.iter().filter(elsewhere).count()
     }
 
-    /// Lets a member know another one.
+    /// Adds `other` to the neighbours of `node`.
     fn acquaint(&mut self, node: NodeId, other: NodeId) {
         let Some(member) = self.members.get_mut(&node) else {
             return;
@@ -175,7 +179,7 @@ impl Introductions {
         }
     }
 
-    /// Introduces a member to nobody else.
+    /// Excludes a member from further introductions.
     fn close(&mut self, zone: Zone, place: (u64, NodeId)) {
         if let Some(open) = self.open.get_mut(&zone) {
             open.remove(&place);
@@ -186,7 +190,7 @@ impl Introductions {
     }
 }
 
-/// Adds random members of `open` to `chosen` until that has `wanted`.
+/// Adds random members of `open` to `chosen` until it has `wanted` entries.
 fn draw(
     open: &BTreeSet<(u64, NodeId)>,
     wanted: usize,
@@ -240,7 +244,7 @@ mod tests {
         for node in &nodes {
             graph.introduce(*node, DEGREE, &BTreeSet::new(), &mut rng);
             let known = graph.known(*node, &BTreeSet::new());
-            // Who knows somewhat fewer knows everybody who may be introduced yet.
+            // A member has fewer neighbours only if it already knows every open member.
             let alone = graph.open[&0]
                 .iter()
                 .all(|(_, other)| other == node || known.contains(other));
@@ -272,7 +276,7 @@ mod tests {
         assert_eq!(
             (graph.open[&0].len(), graph.members.len()),
             (open, 499),
-            "who knows few enough is open"
+            "members below the limit are open"
         );
     }
 

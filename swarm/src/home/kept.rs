@@ -1,4 +1,5 @@
-//! Fetchers that give nobody a piece which only they have: their disk hangs, or they do not want to.
+//! Detects fetchers that withhold a piece that only they hold, deliberately or because their disk
+//! hangs.
 
 use std::time::Instant;
 
@@ -7,8 +8,10 @@ use darter_tracker::{NodeId, PieceIndex, PullPieceRequest};
 use super::swarm::Swarm;
 
 impl Swarm {
-    /// Complains about the fetcher that keeps the piece for which a client of `asker` waits, in the name of `asker` and of this
-    /// home. Two complaints are enough: it is named to nobody, and what only it has is lent again.
+    /// Blames the fetcher that withholds the piece a client of `asker` is waiting for.
+    ///
+    /// One complaint is filed for `asker` and one for this home. Two are enough: the fetcher is no
+    /// longer offered as a source, and pieces that only it holds are leased again.
     pub(super) fn find_keeper(&mut self, asker: NodeId, request: &PullPieceRequest, now: Instant) {
         let lacking = |piece: &PieceIndex| request.lacking.iter().any(|run| run.contains(*piece));
         let Some(piece) = request.urgent.filter(lacking) else {
@@ -26,9 +29,9 @@ impl Swarm {
             .members_with(piece)
             .find(|member| *member != asker && !shunned.contains(member));
         let Some(keeper) = keeper else { return };
-        tracing::debug!(%keeper, piece = piece.0, "a fetcher gives nobody what it has fetched");
+        tracing::debug!(%keeper, piece = piece.0, "a fetcher is withholding a piece");
         self.blame(keeper, asker, false, now);
-        // The home's own complaint is entered under the culprit's name, which no member can use.
+        // The home files its own complaint under the culprit's id, which no member can use.
         self.blame(keeper, keeper, false, now);
     }
 }

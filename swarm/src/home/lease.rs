@@ -1,4 +1,5 @@
-//! Origin leases of one task: which member may fetch which run of pieces from the registry, each piece once.
+//! The leases of one task. They assign runs to fetchers so that each piece is fetched from the
+//! registry once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -9,19 +10,23 @@ use crate::patience::Patience;
 use crate::times;
 use crate::tuning::Tuning;
 
-/// Pieces of one run that its fetcher reads ahead of what it has stored: the registry's bytes must not wait for its disk.
+/// Pieces that a fetcher reads ahead of its store in one run, so that the download does not wait
+/// for the disk.
 pub const LEAD: u32 = 2;
 
-/// Runs that a member may read at a time while it is alone with the task. It opens another only if that raises the rate.
+/// Concurrent runs allowed for a task's only member. It opens another only if that raises
+/// throughput.
 pub const RUNS_ALONE: usize = 8;
 
-/// Runs of a large blob that a member reads that is alone in the cluster: few requests, of which several may be read at a time.
+/// The number of runs for a large blob in a single-member cluster: few requests, but enough to read
+/// several concurrently.
 const PARTS_ALONE: u32 = 4;
 
-/// The longest run: 16 MiB leave a joiner something to fetch and keep the order near the readers.
+/// Maximum run size. 16 MiB leaves work for a late joiner and keeps fetching close to the readers'
+/// position.
 pub const RUN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Registry requests that a blob may cost beside one per [`RUN_BYTES_MAX`].
+/// Registry requests allowed per blob, in addition to one per [`RUN_BYTES_MAX`].
 pub const REQUESTS_BASE: u64 = 8;
 
 /// The runs that are being fetched.
@@ -29,7 +34,7 @@ pub const REQUESTS_BASE: u64 = 8;
 pub struct Leases {
     tuning: Tuning,
     held: BTreeMap<LeaseId, Held>,
-    /// When the first was given.
+    /// When the first lease was granted.
     first: Option<Instant>,
     patience: Patience,
 }
@@ -37,21 +42,22 @@ pub struct Leases {
 #[derive(Debug)]
 struct Held {
     to: NodeId,
-    /// Pieces of the run that were not reported yet.
+    /// Pieces of the run that have not been reported yet.
     open: Bitmap,
     progress: Instant,
-    /// When the fetcher last had a piece of it, or began.
+    /// When the fetcher last completed a piece of the run, or started it.
     brought: Instant,
-    /// When something last came from the fetcher.
+    /// The fetcher's last sign of life.
     alive: Instant,
-    /// Whether the fetcher had begun before it came here, under a lease of another home.
+    /// Whether the run started under another home's lease.
     adopted: bool,
-    /// Whether it reads the one response that its registry gives, from the first byte to the last.
+    /// Whether the fetcher reads the whole blob in one response, because its registry serves no
+    /// ranges.
     whole: bool,
 }
 
 impl Leases {
-    /// Nothing is lent.
+    /// Creates an empty set of leases.
     #[must_use]
     pub fn new(tuning: Tuning) -> Self {
         Self {
@@ -62,8 +68,8 @@ impl Leases {
         }
     }
 
-    /// Frees the leases of silent fetchers, and those that made no progress for [`times::TIMEOUT`]. Fetchers renew while bytes come, so a
-    /// slow registry does not cost the lease.
+    /// Expires leases whose fetcher is silent or has made no progress for [`times::TIMEOUT`].
+    /// Fetchers renew while bytes arrive, so a slow registry does not cost them the lease.
     pub fn expire(&mut self, now: Instant) {
         self.patience.forget_the_gone(now);
         self.held.retain(|_, held| {
@@ -74,13 +80,13 @@ impl Leases {
                 self.patience.give_up(held.to, held.alive, now);
             }
             if !alive {
-                tracing::debug!(to = %held.to, open = held.open.count(), "a lease lapses");
+                tracing::debug!(to = %held.to, open = held.open.count(), "lease expired");
             }
             alive
         });
     }
 
-    /// Whether somebody who is not in `without` is fetching `piece`.
+    /// Whether a member outside `without` is fetching `piece`.
     #[must_use]
     pub fn covers(&self, piece: PieceIndex, without: &BTreeSet<NodeId>) -> bool {
         self.held
@@ -88,8 +94,9 @@ impl Leases {
             .any(|held| held.open.contains(piece) && !without.contains(&held.to))
     }
 
-    /// Whether somebody who is not in `without` is about to bring `piece`, for which a reader waits. Whoever has renewed a lease for
-    /// [`times::MEMORY`] and brought nothing is not.
+    /// Whether a member outside `without` is about to deliver `piece`, which a reader is waiting
+    /// for. A lease that has been renewed for [`times::MEMORY`] without a completed piece does not
+    /// count.
     #[must_use]
     pub fn brings(&self, piece: PieceIndex, without: &BTreeSet<NodeId>, now: Instant) -> bool {
         let brings = |held: &&Held| now.saturating_duration_since(held.brought) < times::MEMORY;
@@ -99,13 +106,13 @@ impl Leases {
             .any(|held| held.open.contains(piece) && !without.contains(&held.to))
     }
 
-    /// Whether `node`, from which something came last at `heard`, is silent.
+    /// Whether `node`, last seen at `heard`, counts as silent.
     #[must_use]
     pub fn is_silence(&self, node: NodeId, heard: Instant, now: Instant) -> bool {
         now.saturating_duration_since(heard) >= self.patience.with(node, times::SILENCE)
     }
 
-    /// Notes that something has come from `node`.
+    /// Records a sign of life from `node`.
     pub fn heard(&mut self, node: NodeId, now: Instant) {
         let mut last = self.patience.take_back(node);
         for held in self.held.values_mut().filter(|held| held.to == node) {
@@ -117,29 +124,30 @@ impl Leases {
         }
     }
 
-    /// Who is fetching.
+    /// The lease holders.
     pub fn holders(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.held.values().map(|held| held.to)
     }
 
-    /// Whose signs of life count: who is fetching, and who was given up as silent.
+    /// The members whose liveness matters: fetchers, and former fetchers that timed out as silent.
     pub fn watched(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.holders().chain(self.patience.given_up())
     }
 
-    /// What of each lease has not come yet.
+    /// The outstanding pieces of each lease.
     pub fn open(&self) -> impl Iterator<Item = &Bitmap> {
         self.held.values().map(|held| &held.open)
     }
 
-    /// How many runs are being fetched.
+    /// The number of runs being fetched.
     #[must_use]
     pub fn fetchers(&self) -> usize {
         self.held.len()
     }
 
-    /// Whether it is so early that nobody shall fetch beside who does, if nothing of the task is held anywhere. Counted from the
-    /// first lease of all: who takes one and gives it back again and again keeps nobody away.
+    /// Whether the first fetcher should still fetch alone, provided no member holds a piece. The
+    /// period starts with the task's first lease, so a member cannot block others by repeatedly
+    /// taking and releasing one.
     #[must_use]
     pub fn first_alone(&self, now: Instant) -> bool {
         let early = self
@@ -154,7 +162,7 @@ impl Leases {
         self.held.values().any(|held| held.to == node)
     }
 
-    /// How many runs `node` reads, without those whose last pieces are on their way.
+    /// Counts the runs that `node` is reading, except those whose last pieces are in flight.
     #[must_use]
     pub fn read_by(&self, node: NodeId) -> usize {
         self.held
@@ -163,7 +171,7 @@ impl Leases {
             .count()
     }
 
-    /// Gives `pieces` to `node`.
+    /// Leases `pieces` to `node`.
     pub fn grant(
         &mut self,
         id: LeaseId,
@@ -196,7 +204,7 @@ impl Leases {
         }
     }
 
-    /// Gives `pieces` to `node`, which is fetching them already.
+    /// Leases `pieces` to `node`, which is already fetching them.
     pub fn adopt(
         &mut self,
         id: LeaseId,
@@ -212,7 +220,8 @@ impl Leases {
         lease
     }
 
-    /// Gives `node` what `lacks` of the blob, to be read in one response; `None` while somebody else reads it so.
+    /// Leases the pieces in `lacks` to `node`, to be read in one response. Returns `None` while
+    /// another such lease exists.
     pub fn grant_whole(
         &mut self,
         id: LeaseId,
@@ -234,7 +243,7 @@ impl Leases {
         Some(lease)
     }
 
-    /// Notes progress of `node`'s lease; `None` if it is over.
+    /// Records progress on `node`'s lease. Returns `None` if the lease has ended.
     pub fn renew(&mut self, id: LeaseId, node: NodeId, now: Instant) -> Option<()> {
         self.heard(node, now);
         self.held
@@ -244,7 +253,8 @@ impl Leases {
         Some(())
     }
 
-    /// Notes that a piece arrived at `node`; a lease whose pieces have all arrived somewhere is over.
+    /// Records that `node` has received a piece. A lease ends once each of its pieces has reached
+    /// some member.
     pub fn landed(&mut self, piece: PieceIndex, node: NodeId, now: Instant) {
         for held in self.held.values_mut() {
             if held.open.remove(piece) && held.to == node {
@@ -254,8 +264,9 @@ impl Leases {
         self.end_empty();
     }
 
-    /// Leaves to another home the pieces that it `claims` for the first time. An adopted lease goes on until that home's members
-    /// `have` its pieces: its fetcher began under another home, most likely that one, which counts on it.
+    /// Cedes the pieces that another home newly `claims`. An adopted lease continues until that
+    /// home's members `have` its pieces, because the run probably started under that home, which
+    /// relies on it.
     pub fn leave(&mut self, claims: &Bitmap, have: &Bitmap) {
         for held in self.held.values_mut() {
             held.open
@@ -264,7 +275,7 @@ impl Leases {
         self.end_empty();
     }
 
-    /// Frees what those of `members` fetch that are at another home now, and renew nothing here.
+    /// Releases the leases of `members` that have moved to another home and stopped renewing here.
     pub fn left_by(&mut self, members: &[NodeId], now: Instant) {
         let renews = |held: &Held| now.saturating_duration_since(held.progress) < times::SILENCE;
         self.held
@@ -275,26 +286,27 @@ impl Leases {
         self.held.retain(|_, held| !held.open.is_empty());
     }
 
-    /// Takes a lease back from `node`.
+    /// Releases a lease of `node`.
     pub fn release(&mut self, id: LeaseId, node: NodeId) {
         if self.held.get(&id).is_some_and(|held| held.to == node) {
             let open = self.held.remove(&id).map(|held| held.open.count());
-            tracing::debug!(%node, open, "a lease is given back");
+            tracing::debug!(%node, open, "lease released");
         }
     }
 
-    /// Takes every lease of `node` back.
+    /// Releases all leases of `node`.
     pub fn release_all(&mut self, node: NodeId) {
         self.held.retain(|_, held| held.to != node);
-        tracing::debug!(%node, "all leases are taken back");
+        tracing::debug!(%node, "all leases revoked");
     }
 }
 
-/// How many pieces the next run shall have when `free` pieces are neither held nor leased.
+/// Returns the length of the next run when `free` pieces are neither held nor leased.
 ///
-/// Long runs first, shorter ones towards the end, so that the fetchers finish together; never so short that the blob costs the
-/// registry more than [`REQUESTS_BASE`] + size / 16 MiB requests. A member that is alone in the cluster leaves nothing to others:
-/// its runs are as long as they can be while several may be read at a time.
+/// Runs get shorter towards the end, so that the fetchers finish together. They are never so short
+/// that the blob costs more than [`REQUESTS_BASE`] + size / 16 MiB registry requests. In a
+/// single-member cluster, runs are as long as possible while still allowing several to be read
+/// concurrently.
 #[must_use]
 pub fn run_length(tuning: &Tuning, geometry: &Geometry, free: u32, cluster_size: usize) -> u32 {
     let longest = (RUN_BYTES_MAX / u64::from(geometry.piece_size().bytes())).max(1);

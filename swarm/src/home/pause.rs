@@ -1,9 +1,10 @@
-//! Registries that want to be left alone, as the members of a task tell their home (429 or 503 with `Retry-After`).
+//! Registry backoffs that a task's members report to their home (429 or 503 with `Retry-After`).
 //!
-//! One fetcher sees the answer; nobody else shall ask before the time is over. A member can lie, though, and a task that waits
-//! for a registry that is not busy is a pull that stands still. So one member's word counts for [`times::STALE`] and two members' for
-//! [`times::MEMORY`], once in [`times::WORK_MAX`]; what three say counts as they say it, up to [`times::PAUSE_MAX`]. After a word that was
-//! too short others ask and get the same answer, and then there are more.
+//! One fetcher sees the response, and no member should contact the registry until the pause ends.
+//! But a member can lie, and a false pause stalls the pull. One member's report therefore counts
+//! for [`times::STALE`] and two members' for [`times::MEMORY`], once per [`times::WORK_MAX`].
+//! Reports from three members count in full, up to [`times::PAUSE_MAX`]. If a pause ends too early,
+//! other members get the same response and add their reports.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,39 +13,41 @@ use darter_tracker::{NodeId, Pause, RegistryTag};
 
 use crate::times;
 
-/// Registries of one task, and members that have spoken of one of them. Beyond it nothing new is believed until old words lapse.
+/// Limits on registries per task and on reports per registry. At a limit, new reports are ignored
+/// until old ones expire.
 const REGISTRIES_MAX: usize = 8;
 const WORDS_MAX: usize = 64;
 
-/// What the members of one task have said.
+/// The pauses reported for one task.
 #[derive(Debug, Default)]
 pub struct Pauses {
     registries: BTreeMap<RegistryTag, BTreeMap<NodeId, Word>>,
     working: BTreeMap<NodeId, Work>,
 }
 
-/// A registry that has taken a member's request for the blob and not begun to answer.
+/// A registry that has accepted a member's request for the blob but has not started to respond.
 #[derive(Clone, Copy, Debug)]
 struct Work {
     registry: RegistryTag,
-    /// When this member first said so.
+    /// When the member first reported it.
     since: Instant,
     until: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Word {
-    /// When this member first said so, in the last [`times::WORK_MAX`].
+    /// When the member first reported the pause within the last [`times::WORK_MAX`].
     first: Instant,
-    /// Until when the registry wants to be left alone, as this member says.
+    /// The end of the pause according to this member.
     until: Instant,
 }
 
-/// For how long one member is believed, what two say, and what three do: always.
+/// How long reports from one, two and three members are trusted. The last value is in effect
+/// unlimited.
 const BELIEVED: [Duration; 3] = [times::STALE, times::MEMORY, times::WORK_MAX];
 
 impl Word {
-    /// Until when the registry is to be left alone as `words` say together.
+    /// Returns the end of the pause that `words` jointly support.
     fn agree<'a>(words: impl Iterator<Item = &'a Self> + Clone) -> Option<Instant> {
         let together = |(others, longest): (usize, Duration)| {
             let mut until: Vec<Instant> = words
@@ -59,7 +62,7 @@ impl Word {
 }
 
 impl Pauses {
-    /// A member that was fetching says that its registry wants to be left alone.
+    /// Records a fetcher's report that its registry has asked for a backoff.
     pub fn told(&mut self, from: NodeId, pause: Pause, now: Instant) {
         for words in self.registries.values_mut() {
             words.retain(|_, word| now < word.until || now < word.first + times::WORK_MAX);
@@ -83,8 +86,8 @@ impl Pauses {
         *word = Word { first, until };
     }
 
-    /// A member that is fetching says that its registry works on the answer: others shall not have it do so for them too. No member
-    /// keeps them from it for longer than [`times::WORK_MAX`].
+    /// Records that a fetcher's registry is still preparing its response, so other members should
+    /// not trigger the same work. A member can hold them off for at most [`times::WORK_MAX`].
     pub fn works(&mut self, from: NodeId, pause: Pause, now: Instant) {
         if !self.working.contains_key(&from) && self.working.len() >= WORDS_MAX {
             return;
@@ -98,14 +101,15 @@ impl Pauses {
         (work.registry, work.until) = (pause.registry, until.min(work.since + times::WORK_MAX));
     }
 
-    /// Its registry has begun to answer, or it fetches no more.
+    /// Records that a member's registry has started to respond, or that the member has stopped
+    /// fetching.
     pub fn answers(&mut self, from: NodeId) {
         if let Some(work) = self.working.get_mut(&from) {
             work.until = work.since;
         }
     }
 
-    /// How long `registry` is still to be left alone; of any, where the asker's is not known.
+    /// Returns the remaining pause of `registry`, or of any registry if it is `None`.
     #[must_use]
     pub fn left(&self, registry: Option<RegistryTag>, now: Instant) -> Option<Pause> {
         let meant = self
@@ -135,7 +139,7 @@ impl Pauses {
 }
 
 #[cfg(test)]
-// A simulation needs some instant to start at; from there its own clock moves it.
+// A simulation needs a starting instant. Its own clock takes over from there.
 #[allow(clippy::disallowed_methods, clippy::unwrap_used)]
 mod tests {
     use super::*;
@@ -167,17 +171,17 @@ mod tests {
         assert_eq!(
             pauses.left(None, now),
             Some(pause(3)),
-            "of whom nothing is known, it holds as well"
+            "the pause also applies to an unknown registry"
         );
         assert_eq!(
             pauses.left(Some(RegistryTag(2)), now),
             None,
-            "another registry is not meant"
+            "another registry is unaffected"
         );
         assert_eq!(left(&pauses, now + SECOND * 3), Duration::ZERO);
     }
 
-    /// What liars say all the time, of any registry.
+    /// The liars report a pause continuously.
     #[test]
     fn one_member_stops_a_task_for_ten_seconds_in_ten_minutes_and_two_for_thirty() {
         for (liars, most) in [(1, 10), (2, 30)] {
@@ -233,6 +237,6 @@ mod tests {
             },
             now + times::WORK_MAX,
         );
-        assert_eq!(pauses.registries.len(), 1, "old words make room");
+        assert_eq!(pauses.registries.len(), 1, "old reports expire");
     }
 }

@@ -1,5 +1,5 @@
-//! The members of one task as its home sees them, and what it tells each: `neighbours` is whom it
-//! introduces, `lending` which runs it lends, `blame` whom it trusts no more, `bridge` what it tells other homes.
+//! The home's view of one task's members. `neighbours` makes introductions, `lending` grants
+//! leases, `blame` handles complaints, and `bridge` coordinates with other homes.
 
 mod blame;
 mod bridge;
@@ -25,22 +25,23 @@ use super::pause::Pauses;
 use crate::times;
 use crate::tuning::{PIECES_BEFORE, Tuning};
 
-/// Members of one task that a home keeps; a cluster is smaller.
+/// Limit on members per task. It exceeds any supported cluster size.
 pub const MEMBERS_MAX: usize = 16_384;
 
-/// Members whose possession is gossiped to everybody, so that the task outlives its home.
+/// The number of members that advertise a task by gossip, so that the task outlives its home.
 pub const ADVERTISERS: usize = 3;
 
-/// Sources named in one answer.
+/// Limit on sources per response.
 const SOURCES_MAX: usize = 32;
 
-/// What a piece takes beside the members' lists of pieces: its holders, when it was fetched, and when another home spoke of it.
+/// Memory per piece, excluding the members' bitmaps: its holder count, its fetch time and the time
+/// another home claimed it.
 const PIECE_BYTES: usize = 36;
 
-/// What a member takes beside its list of pieces: mostly the names of its neighbours.
+/// Memory per member, excluding its bitmap. Most of it is neighbour ids.
 const MEMBER_BYTES: usize = 1536;
 
-/// One task.
+/// The home's state for one task.
 #[derive(Debug)]
 pub struct Swarm {
     task: TaskId,
@@ -49,37 +50,38 @@ pub struct Swarm {
     members: BTreeMap<NodeId, MemberState>,
     /// Holders per piece.
     holders: Vec<u32>,
-    /// When each piece last came from the registry, if it was lent.
+    /// When each piece was last fetched from the registry under a lease.
     fetched_at: Vec<Option<Instant>>,
-    /// How long it takes from there until a second member has a piece.
+    /// Average time from that fetch until a second member has the piece.
     passed_on_after: Duration,
-    /// Pieces that were taken off a holder's list since somebody did not get them.
+    /// The number of pieces removed from holders' bitmaps because a peer could not get them.
     denied: u32,
     leases: Leases,
     introductions: Introductions,
-    /// Members that somebody has complained of: the few for whom it has to be looked up.
+    /// Members with complaints against them. Only these few need to be checked for blame.
     suspects: BTreeSet<NodeId>,
     pauses: Pauses,
     bridge: Bridge,
     advertisers: BTreeSet<NodeId>,
-    /// Another home lends as well, or did before this one. Until then this one lends only what readers wait for.
+    /// Set if another home also grants leases, or did so earlier. Until this time, only pieces that
+    /// readers are waiting for are leased.
     defers: Option<Instant>,
     last_used: Instant,
 }
 
 #[derive(Debug, Default)]
 struct MemberState {
-    /// What it holds; `None` is nothing, also while the cut is unknown.
+    /// The member's pieces. `None` if it has none or the piece layout is unknown.
     have: Option<Bitmap>,
-    /// When it first registered.
+    /// When the member first registered.
     came: Option<Instant>,
-    /// When all whom it knows were named to it.
+    /// When the member was last sent its full neighbour list.
     named: Option<Instant>,
-    /// Whether it has spoken for itself; otherwise it is known by gossip only.
+    /// Whether the member has registered. Otherwise it is known only from gossip.
     registered: bool,
-    /// When something last came from it, as far as that was noticed.
+    /// The member's last observed sign of life.
     heard: Option<Instant>,
-    /// Who was failed by this member.
+    /// Complaints against this member, by complainant.
     blamed_by: BTreeMap<NodeId, Complaint>,
 }
 
@@ -90,7 +92,7 @@ impl MemberState {
 }
 
 impl Swarm {
-    /// A task that nobody takes part in yet.
+    /// Creates a task without members.
     #[must_use]
     pub fn new(task: TaskId, tuning: Tuning, now: Instant) -> Self {
         Self {
@@ -113,7 +115,8 @@ impl Swarm {
         }
     }
 
-    /// Whoever was a member may have another home by now, and come back with what it fetches.
+    /// Handles a local stall. Any member may have moved to another home, and may return with runs
+    /// in progress.
     pub(super) fn stalled(&mut self, now: Instant) {
         self.leases = Leases::new(self.tuning);
         self.defers = Some(now + times::GONE);
@@ -122,7 +125,7 @@ impl Swarm {
             .for_each(|member| member.registered = false);
     }
 
-    /// Whose signs of life count.
+    /// The members whose liveness matters.
     pub(super) fn watched(&self, now: Instant) -> impl Iterator<Item = NodeId> + '_ {
         let blamed = move |node: &NodeId| {
             let member = self.members.get(node);
@@ -138,7 +141,7 @@ impl Swarm {
             .chain(self.suspects.iter().copied().filter(blamed))
     }
 
-    /// Notes that something has come from `node`.
+    /// Records a sign of life from `node`.
     pub(super) fn heard(&mut self, node: NodeId, now: Instant) {
         self.leases.heard(node, now);
         if let Some(member) = self.members.get_mut(&node) {
@@ -146,24 +149,25 @@ impl Swarm {
         }
     }
 
-    /// Whether somebody is known to hold a piece.
+    /// Whether any member is known to hold a piece.
     pub(super) fn has_holders(&self) -> bool {
         self.holders.iter().any(|holders| *holders > 0)
     }
 
-    /// How many pieces the task has; 0 while its cut is unknown.
+    /// The number of pieces, or 0 while the piece layout is unknown.
     pub(super) fn pieces(&self) -> usize {
         self.holders.len()
     }
 
-    /// How many bytes it takes at most, about: a member may hold pieces, and know others.
+    /// An approximate upper bound on memory use. It assumes that every member has a bitmap and
+    /// neighbours.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let pieces = self.pieces();
         pieces * PIECE_BYTES + self.members.len() * (MEMBER_BYTES + pieces / 8)
     }
 
-    /// When a member last said something about the task.
+    /// When a member last mentioned the task.
     #[must_use]
     pub fn last_used(&self) -> Instant {
         self.last_used
@@ -186,8 +190,8 @@ impl Swarm {
         if request.moved && !self.members.values().any(|member| member.registered) {
             self.defers.get_or_insert(now);
         }
-        // A member that registers again has started anew: what it held or leased before does not count, nor that it was silent
-        // meanwhile.
+        // A member that registers again starts afresh. Its earlier pieces, leases and silence no
+        // longer count.
         self.forget_pieces(from);
         self.leases.release_all(from);
         let draw = rng.random();
@@ -208,7 +212,8 @@ impl Swarm {
         })
     }
 
-    /// Leases for what `node` is fetching already, as far as nobody else fetches or holds it.
+    /// Grants leases for runs that `node` is already fetching, up to the first piece that another
+    /// member fetches or holds.
     fn adopt(
         &mut self,
         node: NodeId,
@@ -320,16 +325,16 @@ impl Swarm {
             .map(|lease| self.leases.renew(lease, from, now).is_some());
         match request.pause.0.filter(|_| held == Some(true)) {
             Some(pause) if request.release => {
-                tracing::debug!(task = %self.task, %from, ?pause, "the registry wants to be left alone");
+                tracing::debug!(task = %self.task, %from, ?pause, "the registry asked for a backoff");
                 self.pauses.told(from, pause, now);
             }
-            // One that has given a piece to anybody has the blob, and is merely slow.
+            // A registry that has delivered any piece has the blob and is merely slow.
             Some(pause) if self.fetched_at.iter().all(Option::is_none) => {
                 self.pauses.works(from, pause, now)
             }
             _ => self.pauses.answers(from),
         }
-        // Nobody has more to report than there is: a list that repeats itself would keep this home from all others.
+        // Cap the list at the piece count. Otherwise a repetitive list could monopolize this home.
         let pieces = request
             .pieces
             .iter()
@@ -370,7 +375,8 @@ impl Swarm {
         }
     }
 
-    /// Adds one who holds all of it. `advertised` tells that the whole cluster has heard so.
+    /// Adds a member that holds the whole task. `advertised` means that the cluster already knows
+    /// this.
     pub(super) fn learn_holder(
         &mut self,
         geometry: Geometry,
@@ -409,7 +415,8 @@ impl Swarm {
             }
         }
         if self.members.is_empty() {
-            // A length that nobody could fetch by was wrong, and shall not keep those out who know better.
+            // The length may have been wrong. It must not lock out later members that know the
+            // right one.
             self.geometry = None;
             self.holders.clear();
             self.fetched_at.clear();
@@ -418,7 +425,8 @@ impl Swarm {
         }
     }
 
-    /// Takes over the caller's cut if none is known. Piece sizes may differ, then the home's is binding.
+    /// Adopts the caller's piece layout if none is known. If only the piece sizes differ, the
+    /// home's wins.
     fn agree(&mut self, offered: Option<Geometry>) -> Result<(), TrackerError> {
         match (self.geometry, offered) {
             (Some(known), Some(offered)) if known.length() != offered.length() => {
@@ -442,7 +450,7 @@ impl Swarm {
     }
 
     fn merge(&mut self, node: NodeId, have: Option<&Bitmap>, now: Instant) {
-        // A bitmap of another cut says nothing about these pieces.
+        // Ignore a bitmap for a different piece layout.
         let Some(have) = have.filter(|have| have.pieces() as usize == self.holders.len()) else {
             return;
         };
@@ -496,7 +504,7 @@ impl Swarm {
         }
     }
 
-    /// How many members hold `piece` and are not in `distrusted`.
+    /// Counts the holders of `piece` that are not in `distrusted`.
     pub(super) fn reachable(&self, piece: PieceIndex, distrusted: &BTreeSet<NodeId>) -> usize {
         match self.holders[piece.0 as usize] as usize {
             0 => 0,
@@ -510,7 +518,7 @@ impl Swarm {
         }
     }
 
-    /// Members that hold what `from` lacks, one per run, drawn at random so that load spreads.
+    /// Picks one holder for each run that `from` lacks, at random to spread the load.
     fn sources(
         &self,
         from: NodeId,
@@ -519,8 +527,9 @@ impl Swarm {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Vec<PieceSource> {
-        // What is on its way to everybody is not fetched from where it began, unless a reader waits for it. Where all may know the
-        // fetcher anyway there is nothing to spare.
+        // While a fresh piece spreads, members are not sent to its fetcher unless a reader is
+        // waiting for it. This saves nothing in a swarm so small that every member may be the
+        // fetcher's neighbour.
         let many = self.members.len() > DEGREE_MAX;
         let spreading = |piece: PieceIndex| {
             let since = self.fetched_at(piece);
@@ -561,7 +570,8 @@ impl Swarm {
             if sources.len() >= SOURCES_MAX {
                 break;
             }
-            // From a random member on, so that load spreads and nobody goes through a thousand members for a piece that many hold.
+            // Start at a random member. This spreads the load and ends early for a widely held
+            // piece.
             let holds = |member: &MemberState| {
                 member
                     .have
@@ -588,13 +598,14 @@ impl Swarm {
         sources
     }
 
-    /// When `piece` last came from the registry, if it was lent.
+    /// When `piece` was last fetched from the registry under a lease.
     pub(super) fn fetched_at(&self, piece: PieceIndex) -> Option<Instant> {
         self.fetched_at.get(piece.0 as usize).copied().flatten()
     }
 
-    /// After what time a piece is withheld that only its fetcher holds, though a reader waits for it. It comes sooner than others, since
-    /// its fetcher names it to whomever it offers a turn.
+    /// The time after which a piece counts as withheld, if a reader is waiting for it and only its
+    /// fetcher holds it. Such a piece spreads sooner than others, because the fetcher names it in
+    /// every turn that it offers.
     pub(super) fn withheld_after(&self) -> Duration {
         self.tuning
             .withheld

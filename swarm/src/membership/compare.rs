@@ -1,16 +1,17 @@
-//! Anti-entropy: a member shows another a digest of whom it knows, and what differs is told in both directions.
+//! Anti-entropy: two members compare digests of their views and exchange the differences.
 //!
-//! SWIM tells news to random others a number of times and then never again: who misses all of that stays wrong, above all
-//! after a start of many at once. A comparison costs a datagram where nothing differs, and finds what does wherever it is.
+//! SWIM sends each update to random members a fixed number of times. A member that misses all of
+//! them stays out of date, especially when many start at once. A comparison finds any difference,
+//! and costs one datagram if there is none.
 //!
 //! ```text
 //! A: Digest, 16 to 128 sums, one per bucket of identities
-//! B: nothing if its own sums are the same; else what it knows of those in the buckets that differ, and its own Digest
-//! A: what it knows of those in the buckets that still differ
+//! B: nothing if its sums match; else its members in the differing buckets, and its own Digest
+//! A: its members in the buckets that still differ
 //! ```
 //!
-//! The living are summed up; told is what is known of the dead as well, since that may be what differs. What is told is news
-//! as any other: it is believed by the rules of SWIM.
+//! The sums cover only live members. The lists include dead ones too, since a death may be the
+//! difference. Received lists are merged by SWIM's usual rules.
 
 use std::collections::BTreeMap;
 
@@ -20,38 +21,38 @@ use serde::{Deserialize, Serialize};
 
 use super::identity::Identity;
 
-/// What a comparison says: postcard in a datagram of its own.
+/// A comparison message, encoded with postcard in its own datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Comparison {
-    /// Sums of the identities that the sender believes to be alive, itself included.
+    /// Sums over the identities that the sender considers alive, including itself.
     Digest {
-        /// One per bucket; their number is a power of two.
+        /// One sum per bucket. The count is a power of two.
         sums: Vec<u32>,
-        /// Whether it answers another, so that nobody answers it with a third.
+        /// Whether this digest is a response, which must not trigger a third.
         answer: bool,
     },
-    /// What the sender knows of some, each as foca writes a member.
+    /// A list of members in foca's encoding.
     Told(Vec<u8>),
 }
 
-/// Buckets of a digest. A bucket that differs is told as a whole, so it should have few members: about 16 each, until 128
-/// sums fill the datagram.
+/// Bounds on buckets per digest. A differing bucket is sent whole, so buckets are kept at about 16
+/// members until 128 sums fill the datagram.
 const BUCKETS_MIN: usize = 16;
 const BUCKETS_MAX: usize = 128;
 const MEMBERS_PER_BUCKET: usize = 16;
 
-/// Datagrams of members in answer to one digest, about 28 members each: the rest follows the next comparison. It bounds what
-/// a small question costs.
+/// Limit on member datagrams per digest, at about 28 members each. It bounds the cost of a small
+/// request. The next comparison sends the rest.
 pub(super) const TOLD_MAX: usize = 3;
 
-/// How many buckets a cluster of this size is put into.
+/// The number of buckets for a cluster of this size.
 fn buckets(members: usize) -> usize {
     (members / MEMBERS_PER_BUCKET)
         .next_power_of_two()
         .clamp(BUCKETS_MIN, BUCKETS_MAX)
 }
 
-/// The digest of those of `known` who live.
+/// Returns the digest of the live members in `known`.
 pub(super) fn digest(known: &[foca::Member<Identity>], answer: bool) -> Comparison {
     Comparison::Digest {
         sums: sums(known, buckets(living(known).count())),
@@ -74,13 +75,13 @@ fn living(known: &[foca::Member<Identity>]) -> impl Iterator<Item = &Identity> {
         .map(foca::Member::id)
 }
 
-/// Where an identity belongs. Ids are hashes already.
+/// The bucket of an identity. Ids are already hashes.
 fn bucket(identity: &Identity, buckets: usize) -> usize {
     usize::from(identity.node.as_bytes()[0]) % buckets
 }
 
-/// What stands for an identity in a sum. Ids are hashes, so some of their bytes do; the epoch is mixed in (SplitMix64), since
-/// one that rejoined keeps its id. A member that makes two equal ones hides only itself.
+/// An identity's contribution to a sum. The epoch is mixed in with SplitMix64, because a member
+/// keeps its id when it rejoins. A member that crafts a collision hides only itself.
 fn fingerprint(identity: &Identity) -> u32 {
     let id = identity.node.as_bytes();
     let half = |at: usize| u64::from_le_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|byte| id[at + byte]));
@@ -91,8 +92,9 @@ fn fingerprint(identity: &Identity) -> u32 {
     (mixed ^ (mixed >> 31)) as u32
 }
 
-/// What to tell the one who sent `theirs`: who is `known` in the buckets that differ, in plaintexts of at most `bytes` bytes each;
-/// begun at a random one of those buckets, as not all may fit. Empty if nothing differs; `None` if the digest is none.
+/// Returns the `known` members in the buckets that differ from `theirs`, in messages of at most
+/// `bytes` each. The list starts at a random bucket, since not all may fit. It is empty if nothing
+/// differs, and `None` if the digest is malformed.
 pub(super) fn differing(
     theirs: &[u32],
     known: &[foca::Member<Identity>],
@@ -145,14 +147,14 @@ pub(super) fn differing(
     )
 }
 
-/// What is known of one member, for whoever has to know that alone.
+/// Builds a list with a single member.
 pub(super) fn one(member: &foca::Member<Identity>) -> Option<Comparison> {
     let mut told = Vec::new();
     PostcardCodec.encode_member(member, &mut told).ok()?;
     Some(Comparison::Told(told))
 }
 
-/// The members in what was told; `None` if it is not that.
+/// Decodes a member list. Returns `None` if it is malformed.
 pub(super) fn read(mut told: &[u8]) -> Option<Vec<foca::Member<Identity>>> {
     let mut members = Vec::new();
     while !told.is_empty() {
@@ -189,7 +191,7 @@ mod tests {
         })
     }
 
-    /// One who knows some; dead is dead.
+    /// One member's view. Deaths are final.
     #[derive(Default)]
     struct View(Vec<foca::Member<Identity>>);
 
@@ -211,7 +213,7 @@ mod tests {
         }
     }
 
-    /// `a` compares with `b`; returns the messages.
+    /// Compares `a` with `b` and returns the number of messages.
     fn compare(a: &mut View, b: &mut View, rng: &mut StdRng) -> usize {
         let mut said = 1;
         let Comparison::Digest { sums, .. } = digest(&a.0, false) else {
@@ -252,7 +254,7 @@ mod tests {
             let (mut a, mut b) = (View::default(), View::default());
             for number in 0..members {
                 let one = identity(&mut rng);
-                // A few are known to one of both only, or dead to one of both.
+                // A few members are missing from one view, or dead in only one.
                 let (ours, theirs) = match number % 50 {
                     0 => (Some(foca::Member::alive(one)), None),
                     1 => (None, Some(foca::Member::alive(one))),

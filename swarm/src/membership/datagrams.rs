@@ -1,4 +1,4 @@
-//! Datagrams of the cluster, sealed and opened.
+//! Seals outgoing gossip datagrams and opens incoming ones.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -12,10 +12,10 @@ use super::MembershipError;
 use super::seal::{Opener, Outcome, Sealer};
 use crate::identity::ClusterKeys;
 
-/// Datagrams that wait to be sent; beyond that they are dropped, as the network might do.
+/// Limit on queued datagrams. Further ones are dropped, as the network might do.
 const WAITING_MAX: usize = 4096;
 
-/// Those that come and those that go.
+/// The sealing state and the send queue.
 pub(super) struct Datagrams {
     sealer: Sealer,
     opener: Opener,
@@ -32,27 +32,27 @@ impl Datagrams {
         })
     }
 
-    /// Opens one that has come.
+    /// Opens a received datagram.
     pub(super) fn open(&mut self, datagram: &[u8], now: Instant, rng: &mut StdRng) -> Outcome {
         self.opener.handle(now, datagram, &mut self.sealer, rng)
     }
 
-    /// Seals and sends one.
+    /// Seals a plaintext and queues it.
     pub(super) fn send(&mut self, to: SocketAddr, plaintext: &[u8]) {
         match self.sealer.seal(plaintext) {
             Ok(datagram) => self.transmit(to, datagram),
-            Err(error) => tracing::warn!(%error, "a datagram could not be sealed"),
+            Err(error) => tracing::warn!(%error, "cannot seal a datagram"),
         }
     }
 
-    /// Sends one that is sealed.
+    /// Queues a sealed datagram.
     pub(super) fn transmit(&mut self, to: SocketAddr, datagram: Vec<u8>) {
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push_back((to, datagram));
         }
     }
 
-    /// The next to be sent.
+    /// Returns the next datagram to send.
     pub(super) fn poll(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         self.waiting.pop_front()
     }

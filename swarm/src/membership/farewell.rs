@@ -1,22 +1,22 @@
-//! When a member that leaves says so: several times, since datagrams get lost.
+//! Schedules a departing member's announcements. They are repeated because datagrams get lost.
 
 use std::time::{Duration, Instant};
 
-/// How often, to five others each time.
+/// The number of announcements. Each goes to five members.
 const TIMES: u32 = 3;
-/// Between two of them.
+/// The interval between announcements.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is left of a farewell.
+/// The remaining announcements.
 #[derive(Debug, Default)]
 pub(super) struct Farewell {
     due: Option<Instant>,
-    /// `None` until it begins.
+    /// `None` until the member starts leaving.
     left: Option<u32>,
 }
 
 impl Farewell {
-    /// It is said for the first time now.
+    /// Records the first announcement.
     pub(super) fn begin(&mut self, now: Instant) {
         (self.due, self.left) = (Some(now + INTERVAL), Some(TIMES - 1));
     }
@@ -30,7 +30,7 @@ impl Farewell {
         self.due
     }
 
-    /// Whether it is to be said now. Then the next time is set.
+    /// Returns whether an announcement is due, and schedules the next one if so.
     pub(super) fn poll(&mut self, now: Instant) -> bool {
         if self.due.is_none_or(|due| now < due) {
             return false;

@@ -1,7 +1,9 @@
-//! Members that were said to be dead, and live. SWIM believes a death whoever tells it. A member that lives hears of its own and is
-//! back under a new epoch, but whoever goes on saying so would keep it out, or everybody.
+//! Protects live members from repeated false reports of their death.
 //!
-//! A restarted agent has another id. So an id that comes back was never dead, and is not believed to be so again at once.
+//! SWIM accepts a death from any member. A live member learns of it and rejoins under a new epoch,
+//! but a persistent liar could keep it, or all members, out. A restarted agent has a new id, so an
+//! id that returns was never dead. The next report of its death therefore takes effect only after a
+//! delay.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,16 +12,16 @@ use darter_tracker::NodeId;
 
 use crate::recent::Recent;
 
-/// How long a member is kept that is said to be dead once more. One that lives takes a new epoch once a second, of which all hear within
-/// another.
+/// How long a returned member is kept after another report of its death. A live member takes a new
+/// epoch within a second, and that spreads within another.
 const DOUBT: Duration = Duration::from_secs(3);
 
-/// Members of which is remembered that they were lost. One that is forgotten is believed to be dead at once.
+/// Limit on remembered lost members. The death of an evicted one is accepted immediately.
 const LOST_MAX: usize = 4096;
 
-/// Who was lost, and who is doubted to be.
+/// The lost members and the deaths in doubt.
 pub(super) struct Hearsay {
-    /// Whether it has come back.
+    /// Maps each lost member to whether it has returned.
     lost: Recent<NodeId, bool>,
     doubted: BTreeMap<NodeId, Instant>,
 }
@@ -34,7 +36,7 @@ impl Default for Hearsay {
 }
 
 impl Hearsay {
-    /// Whether it is doubted that `member` is dead.
+    /// Records a report of `member`'s death and returns whether it is in doubt.
     pub(super) fn doubts(&mut self, member: NodeId, now: Instant) -> bool {
         if self.lost.peek(&member) == Some(&true) {
             self.doubted.entry(member).or_insert(now + DOUBT);
@@ -44,12 +46,12 @@ impl Hearsay {
         false
     }
 
-    /// Whether `member` was lost, and may have come back.
+    /// Whether `member` was ever lost, even if it has returned.
     pub(super) fn has_lost(&self, member: NodeId) -> bool {
         self.lost.peek(&member).is_some()
     }
 
-    /// A member lives.
+    /// Records that `member` is alive.
     pub(super) fn lives(&mut self, member: NodeId) {
         self.doubted.remove(&member);
         if let Some(back) = self.lost.get_mut(&member) {
@@ -57,12 +59,12 @@ impl Hearsay {
         }
     }
 
-    /// When one has been doubted to be dead for long enough.
+    /// When the next doubt expires.
     pub(super) fn due(&self) -> Option<Instant> {
         self.doubted.values().min().copied()
     }
 
-    /// One that has not come back.
+    /// Returns a member whose doubt has expired without its return.
     pub(super) fn pop(&mut self, now: Instant) -> Option<NodeId> {
         let member = self
             .doubted

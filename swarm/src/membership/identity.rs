@@ -1,8 +1,8 @@
-//! Who a member is, on the wire of SWIM and for the rest of the agent.
+//! Member identities, in SWIM's wire form and in the form that the rest of the agent uses.
 //!
-//! An [`Identity`] is about 35 bytes in postcard: what fits in a packet decides how fast a cluster learns itself. Name
-//! and zone label are exchanged when peers first talk. Not here: proof. Gossip believes whoever holds the secret; a
-//! member's key is proven when peers connect.
+//! An [`Identity`] takes about 35 bytes in postcard. The number that fit in a packet determines how
+//! fast a cluster converges, so names and zone labels are exchanged only when peers first talk.
+//! Gossip trusts any holder of the secret. A member proves its key when peers connect.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,17 +13,17 @@ use serde::{Deserialize, Serialize};
 /// A live member of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The hash of its public key; a restarted agent has another.
+    /// The hash of its public key. It changes when the agent restarts.
     pub id: NodeId,
-    /// Where it gossips.
+    /// Its gossip address.
     pub gossip: SocketAddr,
-    /// Where it answers peers; the same host as `gossip`.
+    /// Its address for peer connections, on the same host as `gossip`.
     pub peer: SocketAddr,
-    /// Decides between two members that claim one gossip address: the higher epoch is the living one.
+    /// Resolves conflicts over a gossip address. The higher epoch wins.
     pub epoch: u64,
-    /// What it is there for.
+    /// Its role.
     pub role: Role,
-    /// The number of its zone; 0 is no zone.
+    /// Its zone number. 0 means no zone.
     pub zone: u16,
 }
 
@@ -32,11 +32,11 @@ pub struct Member {
 pub struct Roster {
     /// This member.
     pub me: Member,
-    /// The others that are alive, ordered.
+    /// The other live members.
     pub members: BTreeMap<NodeId, Member>,
 }
 
-/// A member as SWIM names it.
+/// A member's SWIM identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Wire", into = "Wire")]
 pub(super) struct Identity {
@@ -64,9 +64,9 @@ impl Identity {
         }
     }
 
-    /// Whoever listens at `gossip`: enough to announce to somebody whose name is not known.
+    /// An anonymous identity for announcing to `gossip` when the member there is unknown.
     pub(super) fn at(gossip: SocketAddr) -> Self {
-        // No key has this hash that anybody could find.
+        // Finding a key with this hash is infeasible.
         let (ip, node) = (
             gossip.ip().to_canonical(),
             NodeId::from_bytes([0; NodeId::BYTES]),
@@ -82,7 +82,7 @@ impl Identity {
         }
     }
 
-    /// Whether this names an address only, not a member.
+    /// Whether this identifies only an address.
     pub(super) fn is_anonymous(&self) -> bool {
         self.node == NodeId::from_bytes([0; NodeId::BYTES])
     }
@@ -102,7 +102,8 @@ impl Identity {
 impl foca::Identity for Identity {
     type Addr = SocketAddr;
 
-    /// None: [`super::Membership`] renews by itself, as it knows what epochs it heard and how often it did so lately.
+    /// Always `None`. [`super::Membership`] does the renewal, because it tracks the epochs seen and
+    /// the recent renewals.
     fn renew(&self) -> Option<Self> {
         None
     }
@@ -111,7 +112,7 @@ impl foca::Identity for Identity {
         SocketAddr::new(self.ip, self.gossip_port)
     }
 
-    /// The higher epoch wins. The other fields only break ties, so that all members decide alike.
+    /// The higher epoch wins. The other fields only break ties, so that all members agree.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         let rank = |identity: &Self| {
             (
@@ -129,14 +130,14 @@ impl foca::Identity for Identity {
 impl TryFrom<Wire> for Identity {
     type Error = &'static str;
 
-    /// Refuses addresses that would make members send to somebody who is no single host.
+    /// Rejects addresses that do not belong to a single host.
     fn try_from(
         (ip, gossip_port, peer_port, epoch, role, zone, node): Wire,
     ) -> Result<Self, Self::Error> {
         let ip = ip.to_canonical();
         if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST || gossip_port == 0
         {
-            return Err("a member has the address of one host");
+            return Err("a member must have a unicast address");
         }
         Ok(Self {
             ip,

@@ -1,7 +1,10 @@
-//! Who can be spoken to. A member tells one address, and a host may have the other address family alone: then it is spoken to where its
-//! own datagrams come from, or not at all, and nobody who cannot speak to it may judge it.
+//! Reachability across address families.
 //!
-//! Not here: firewalls and broken links. Those look like death, and are taken for it.
+//! A member advertises one address, and this host may support only the other family. The member is
+//! then contacted at the source address of its datagrams, or not at all. A host must not judge a
+//! member that it cannot contact.
+//!
+//! Firewalls and broken links are not handled here. They are indistinguishable from death.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +15,7 @@ use super::identity::Identity;
 use super::places::MEMBERS_MAX;
 use super::{DropReason, Member};
 
-/// The address families in which this host reaches others.
+/// The address families that this host can use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Families {
     /// IPv4.
@@ -22,20 +25,20 @@ pub struct Families {
 }
 
 impl Families {
-    /// What a host with both has.
+    /// A dual-stack host.
     pub const BOTH: Self = Self { v4: true, v6: true };
 
-    /// Whether an address is of one of them.
+    /// Whether `ip` belongs to one of these families.
     #[must_use]
     pub fn include(self, ip: IpAddr) -> bool {
         if ip.is_ipv4() { self.v4 } else { self.v6 }
     }
 }
 
-/// The ways to members.
+/// The routes to members.
 pub(super) struct Paths {
     pub(super) families: Families,
-    /// Where those speak from whose own address is of a family that this host lacks.
+    /// Source addresses of members that advertise a family this host lacks.
     heard_from: BTreeMap<SocketAddr, SocketAddr>,
 }
 
@@ -47,23 +50,23 @@ impl Paths {
         }
     }
 
-    /// The member that tells `address` has spoken from `from`.
+    /// Records that the member advertising `address` sent a datagram from `from`.
     pub(super) fn hear(&mut self, address: SocketAddr, from: SocketAddr) {
         if !self.families.include(address.ip()) {
             if self.heard_from.len() >= MEMBERS_MAX {
-                // Those that live are heard again soon.
+                // Live members are soon seen again.
                 self.heard_from.clear();
             }
             self.heard_from.insert(address, from);
         }
     }
 
-    /// Whether anything can be sent to the member that tells `address`.
+    /// Whether the member advertising `address` can be contacted.
     pub(super) fn lead_to(&self, address: SocketAddr) -> bool {
         self.families.include(address.ip()) || self.heard_from.contains_key(&address)
     }
 
-    /// Where to send what is for the member that tells `address`.
+    /// The destination for datagrams to the member advertising `address`.
     pub(super) fn to(&self, address: SocketAddr) -> SocketAddr {
         let around = self
             .heard_from
@@ -72,7 +75,7 @@ impl Paths {
         around.copied().unwrap_or(address)
     }
 
-    /// A member as this host reaches it.
+    /// Returns `member` with the addresses at which this host reaches it.
     pub(super) fn reached(&self, member: &Member) -> Member {
         let gossip = self.to(member.gossip);
         Member {
@@ -83,10 +86,10 @@ impl Paths {
     }
 }
 
-/// A message of SWIM that tells only of members that are `kept`.
+/// Filters a SWIM message so that it lists only the members that `kept` accepts.
 ///
 /// # Errors
-/// If it is no message.
+/// Fails if the message is malformed.
 pub(super) fn only(
     message: &[u8],
     kept: impl Fn(&Identity) -> bool,

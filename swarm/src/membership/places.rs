@@ -1,6 +1,7 @@
-//! How many members are kept. Whoever holds the secret can make up any number; those that are known stay, and newcomers wait.
+//! Limits the number of members, since any holder of the secret can fabricate them. At the limit,
+//! known members stay and newcomers wait.
 //!
-//! Not here: who is alive. The dead are remembered a while (`config`), and make room first.
+//! Dead members are remembered for a while (`config`) and are evicted first.
 
 use std::time::{Duration, Instant};
 
@@ -9,15 +10,17 @@ use foca::{Codec as _, Header, PostcardCodec, State, Timer};
 use super::identity::Identity;
 use super::{DropReason, Membership, paths};
 
-/// Members that are kept, the dead among them, and one datagram's more. Clusters of ten thousand are supported. A member costs some
-/// 340 bytes, and the time that a datagram takes grows with them.
+/// Limit on members, including dead ones. One datagram may overshoot it. Clusters of ten thousand
+/// are supported. A member costs about 340 bytes, and the time to handle a datagram grows with
+/// their number.
 pub const MEMBERS_MAX: usize = 16_384;
 
-/// Between two warnings that there are too many.
+/// Minimum interval between warnings about the limit.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Membership {
-    /// Whether newcomers have to wait. The dead are forgotten for them, unless so much is new that it cannot even be told.
+    /// Whether newcomers must wait. Dead members are evicted for them, unless the backlog of
+    /// updates is too long to gossip.
     pub(super) fn is_full(&mut self, now: Instant) -> bool {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
             let told = self.foca.updates_backlog() < MEMBERS_MAX;
@@ -35,7 +38,7 @@ impl Membership {
                     self.warned = Some(now);
                     tracing::warn!(
                         known = MEMBERS_MAX,
-                        "the cluster has more members than are kept, or somebody makes them up: newcomers are ignored"
+                        "the member limit is reached, so newcomers are ignored: the cluster is too large or a peer is fabricating members"
                     );
                 }
                 return true;
@@ -57,10 +60,10 @@ impl Membership {
                 .any(|known| foca::Identity::addr(known.id()) == address)
     }
 
-    /// A message of SWIM without what it says of newcomers.
+    /// Removes all newcomers from a SWIM message.
     ///
     /// # Errors
-    /// If it is a newcomer's, or no message.
+    /// Fails if the message is malformed or its sender is a newcomer.
     pub(super) fn without_newcomers(&self, message: &[u8]) -> Result<Vec<u8>, DropReason> {
         let mut rest = message;
         let header: Header<Identity> = PostcardCodec

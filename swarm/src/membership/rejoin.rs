@@ -1,21 +1,22 @@
-//! When this member takes a new epoch, and which: after it was declared dead, or when its address is claimed.
+//! Chooses and schedules a new epoch after this member is declared dead or its address is claimed.
 //!
-//! SWIM never takes a death back, so a member that was declared dead by mistake comes back as another. Not here: how it
-//! learns that.
+//! A death is final in SWIM, so a member that was wrongly declared dead must return under a new
+//! identity.
 
 use std::time::{Duration, Instant};
 
-/// Between two changes of the epoch. Whoever makes it change faster is not obeyed.
+/// Minimum interval between epoch changes, however often peers trigger them.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Changes in a row after which the epoch grows in doubling steps. Then a member remembers this address with an epoch far ahead,
-/// as when the clock was set back, and does not say which: its message was lost, or its version has none.
+/// Consecutive changes after which the step size doubles. By then, some member must remember this
+/// address with a much higher epoch, as after a clock was set back. Its message with that epoch was
+/// lost, or its version sends none.
 const BEFORE_DOUBLING: u32 = 3;
-/// After this long without a change the next one is the first of a row again.
+/// A series of changes ends after this long without one.
 const ROW_ENDS_AFTER: Duration = Duration::from_secs(60);
-/// The epoch never grows by more than 2 to this at once, a century and a bit in seconds.
+/// The step is at most 2 to this power, a little over a century in seconds.
 const STEP_BITS_MAX: u32 = 32;
 
-/// The next change of the epoch and the last ones.
+/// The pending epoch change and the recent ones.
 #[derive(Debug, Default)]
 pub(super) struct Rejoin {
     due: Option<Instant>,
@@ -32,7 +33,7 @@ impl Rejoin {
         self.due.is_some_and(|due| due <= now)
     }
 
-    /// As soon as the last change is long enough ago.
+    /// Schedules a change as early as the rate limit allows.
     pub(super) fn plan(&mut self, now: Instant) {
         if self.due.is_none() {
             self.due = Some(self.last.map_or(now, |last| (last + INTERVAL).max(now)));
@@ -43,7 +44,8 @@ impl Rejoin {
         self.due = None;
     }
 
-    /// Changes now: an epoch above `current` and above what was `heard` of this address.
+    /// Records a change and returns an epoch above both `current` and the one `heard` for this
+    /// address.
     pub(super) fn next_epoch(&mut self, now: Instant, current: u64, heard: Option<u64>) -> u64 {
         let goes_on = self
             .last
@@ -64,7 +66,7 @@ impl Rejoin {
 }
 
 #[cfg(test)]
-// A simulation needs some instant to start at; from there its own clock moves it.
+// A simulation needs a starting instant. Its own clock takes over from there.
 #[allow(clippy::disallowed_methods)]
 mod tests {
     use super::*;

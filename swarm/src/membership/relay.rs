@@ -1,9 +1,10 @@
-//! Which custom events are believed, handled and passed on.
+//! Verifies, deduplicates and forwards custom gossip events.
 //!
-//! An event travels as a version byte and the signed event in postcard. What this version does not understand is
-//! skipped, never passed on: nobody could tell whether its author said it. Each author has one register per task for
-//! what it holds (Start, Progress and Remove replace each other), one for the length, one for Recover; the last writer
-//! by (epoch, sequence) wins, and what is not newer is dropped before its signature costs anything.
+//! An event is encoded as a version byte followed by the signed event in postcard. Unknown
+//! encodings are dropped rather than forwarded, since their signature cannot be checked. Each
+//! author has three registers per task: progress (Start, Progress and Remove replace each other),
+//! length and Recover. The last writer by (epoch, sequence) wins. Stale events are dropped before
+//! the costly signature check.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,17 +16,18 @@ use super::identity::Identity;
 use crate::identity::{ClusterKeys, SignedEvent};
 use crate::recent::Recent;
 
-/// Bytes of an encoded event, at the most: the largest fits beside SWIM's own traffic in one datagram, where foca
-/// would silently never send it otherwise.
+/// Maximum size of an encoded event. It must fit in one datagram with SWIM's own traffic, or foca
+/// would silently never send it.
 pub const EVENT_BYTES_MAX: usize = 400;
 
-/// Registers remembered, about 200 bytes each: what the cluster says in ten minutes at the rate that gossip carries.
-/// One that is forgotten while its event still travels is handled twice, which is harmless.
+/// Limit on remembered registers, at about 200 bytes each. This covers ten minutes of gossip at
+/// full rate. If a register is evicted while its event still circulates, the event is handled
+/// twice, which is harmless.
 const SEEN_MAX: usize = 16_384;
 
 const VERSION: u8 = 1;
 
-/// What an event is about: events of one subject replace each other.
+/// The register that an event writes. Events with the same subject replace each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Subject {
     author: NodeId,
@@ -57,7 +59,7 @@ impl Subject {
     }
 }
 
-/// An event's place among those that replace each other.
+/// An event's subject and version.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     subject: Subject,
@@ -70,7 +72,7 @@ impl foca::Invalidates for Slot {
     }
 }
 
-/// An event as it travels; `None` if it is longer than [`EVENT_BYTES_MAX`].
+/// Encodes an event. Returns `None` if it is longer than [`EVENT_BYTES_MAX`].
 pub(super) fn encode(event: &SignedEvent) -> Option<Vec<u8>> {
     let bytes = postcard::to_extend(event, vec![VERSION]).ok()?;
     (bytes.len() <= EVENT_BYTES_MAX).then_some(bytes)
@@ -89,20 +91,21 @@ fn decode(bytes: &[u8]) -> Option<SignedEvent> {
     }
 }
 
-/// Events of one datagram: 1200 bytes hold eight of the smallest.
+/// Limit on events per datagram. 1200 bytes hold eight of the smallest.
 const ACCEPTED_MAX: usize = 32;
 
-/// foca's door for events. What passes is sent to the owner of the receiving end, who drains it after every call.
+/// foca's broadcast handler. Accepted events go into a channel that the owner drains after every
+/// call.
 pub(super) struct Relay {
     keys: Arc<ClusterKeys>,
     me: NodeId,
     seen: Recent<Subject, (u64, u64)>,
     accepted: mpsc::SyncSender<SignedEvent>,
-    /// Set while too much is waiting to be sent: events are handled, but no longer passed on.
+    /// Set while the send backlog is too long. Events are then handled but not forwarded.
     congested: Arc<AtomicBool>,
 }
 
-/// What a [`Relay`] has accepted, for its owner.
+/// The receiving end for the events that a [`Relay`] has accepted.
 pub(super) struct Accepted {
     events: mpsc::Receiver<SignedEvent>,
     congested: Arc<AtomicBool>,
@@ -114,7 +117,7 @@ impl Accepted {
         self.events.try_recv().ok()
     }
 
-    /// Tells the relay whether too much is waiting to be sent.
+    /// Sets whether the send backlog is too long.
     pub(super) fn set_congested(&self, congested: bool) {
         self.congested.store(congested, Ordering::Relaxed);
     }
@@ -155,7 +158,8 @@ impl Relay {
         if own {
             return Some(Slot { subject, version });
         }
-        // The owner drains it after every datagram, which carries no more than fits; the receiving end lives as long.
+        // This cannot fail. The channel holds a datagram's events and is drained after each one,
+        // and the receiver lives as long as the relay.
         let _ = self.accepted.try_send(signed);
         (!self.congested.load(Ordering::Relaxed)).then_some(Slot { subject, version })
     }

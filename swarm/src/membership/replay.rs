@@ -1,14 +1,15 @@
-//! The replay window of one salt: which of its counters were seen.
+//! The replay window of one salt.
 //!
-//! A counter is good once, and only while it is less than [`WINDOW`] below the highest that was seen.
+//! A counter is accepted once, and only while it is less than [`WINDOW`] below the highest one
+//! seen.
 
-/// Counters that are told apart below the highest: what a sender can have in flight while datagrams overtake each
-/// other. Older ones are refused, as nobody can tell whether they were seen.
+/// The window size, which bounds how far datagrams may be reordered. Older counters are rejected
+/// because they may be replays.
 pub const WINDOW: u64 = 1024;
 
 const WORDS: usize = (WINDOW / 64) as usize;
 
-/// The counters of one salt that were seen.
+/// The counters seen under one salt.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow {
     /// The highest counter seen.
@@ -18,7 +19,7 @@ pub struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// A window whose highest counter is `head`, the only one that counts as seen.
+    /// Creates a window in which only `head` has been seen.
     #[must_use]
     pub fn starting_at(head: u64) -> Self {
         let mut window = Self {
@@ -29,7 +30,8 @@ impl ReplayWindow {
         window
     }
 
-    /// Whether `counter` may still be accepted. Changes nothing: a forged datagram must not move the window.
+    /// Whether `counter` may still be accepted. This is read-only, because a forged datagram must
+    /// not move the window.
     #[must_use]
     pub fn is_fresh(&self, counter: u64) -> bool {
         if counter > self.head {
@@ -38,7 +40,8 @@ impl ReplayWindow {
         self.head - counter < WINDOW && !self.get(counter)
     }
 
-    /// Marks `counter` as seen, after the datagram proved authentic; tells whether it was fresh.
+    /// Marks `counter` as seen and returns whether it was fresh. Call this only for authenticated
+    /// datagrams.
     pub fn mark(&mut self, counter: u64) -> bool {
         if !self.is_fresh(counter) {
             return false;

@@ -1,18 +1,20 @@
-//! Sealed datagrams: what gossip sends is readable and believable to members only, and only once.
+//! Authenticated encryption and replay protection for gossip datagrams.
 //!
 //! ```text
 //! version 1 | kind 1 | key id 4 | salt 16 | counter 8 | AES-256-GCM ciphertext | tag 16
 //! ```
 //!
-//! The header is authenticated with the rest. The key comes from a secret of the ring and the salt, which is random
-//! and made at each start; the counter is the nonce and, at the receiver, the place in the replay window.
+//! The header is authenticated along with the ciphertext. The key is derived from a secret of the
+//! ring and a random salt, generated at each start. The counter serves as the nonce and as the
+//! position in the receiver's replay window.
 //!
-//! A recording of an earlier run has an old salt, so an unknown salt must answer a challenge before its words change
-//! anything: its first datagrams are held, the sender is asked to seal a fresh nonce under the same salt, and what is
-//! held is delivered when it does. Answering needs no trust in the one who asks, so two sides that do not know each other
-//! converge. A lost challenge is sent again when the next datagram arrives.
+//! A datagram with an unknown salt may be a recording of an earlier run, so the sender must first
+//! answer a challenge. The receiver holds its datagrams, asks it to seal a fresh nonce under the
+//! same salt, and delivers them once it does. Answering requires no trust in the challenger, so two
+//! strangers converge. A lost challenge is resent when the next datagram arrives.
 //!
-//! Not here: sockets, clocks and randomness; source addresses, which prove nothing.
+//! The caller provides sockets, time and randomness. Source addresses prove nothing and are not
+//! used.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,24 +26,25 @@ use super::replay::ReplayWindow;
 use crate::identity::{ClusterKeys, KeyId};
 use crate::recent::Recent;
 
-/// Bytes of a whole datagram, at the most: it passes every path with an MTU of 1280 unfragmented.
+/// Maximum datagram size. It avoids fragmentation on any path with an MTU of 1280.
 pub const DATAGRAM_BYTES_MAX: usize = 1200;
 /// Bytes that sealing adds.
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 /// Bytes that fit into one datagram.
 pub const PLAINTEXT_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - OVERHEAD_BYTES;
 
-/// Salts whose replay windows are kept: a cluster of 2000 members that all restarted once. About 1 KiB each. The least
-/// recently heard one is forgotten and would be challenged again.
+/// Limit on replay windows, at about 1 KiB each. It allows for 2000 members that have all restarted
+/// once. At the limit, the least recently seen salt is evicted and would be challenged again.
 const KNOWN_SALTS_MAX: usize = 4096;
-/// Salts that are being challenged: a cold start of 1000 members through one seed. The oldest is forgotten.
+/// Limit on pending challenges, enough for 1000 members that cold-start through one seed. The
+/// oldest is evicted.
 const PENDING_SALTS_MAX: usize = 1024;
-/// Datagrams held for one unknown salt: what a newcomer sends in one round trip. More are dropped, as SWIM repeats
-/// itself. With the bound above, 4.6 MiB in all.
+/// Limit on datagrams held per unknown salt, as many as a newcomer sends in one round trip. Further
+/// ones are dropped, since SWIM retransmits. With the limit above, the total is 4.6 MiB.
 const HELD_PER_SALT_MAX: usize = 4;
-/// How soon a challenge that was not answered is sent again.
+/// Minimum interval before an unanswered challenge is resent.
 const CHALLENGE_AGAIN: Duration = Duration::from_millis(100);
-/// How long a challenge may be answered and datagrams are held: beyond that a probe is stale.
+/// How long a challenge stays valid and datagrams are held. A probe is stale after that.
 const PENDING_FOR: Duration = Duration::from_secs(3);
 
 const VERSION: u8 = 1;
@@ -50,47 +53,50 @@ const SALT_BYTES: usize = 16;
 const NONCE_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
 
-/// Why a datagram was dropped. Nothing changed but what is counted; the sender need not be told.
+/// The reason for dropping a datagram. Only counters have changed, and the sender need not be
+/// notified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DropReason {
-    /// Too short, too long, another version, an unknown kind, or not what its kind must hold.
+    /// The size, version or kind is invalid, or the body does not match the kind.
     #[error("malformed")]
     Malformed,
-    /// Sealed under a secret that is not in the ring: another cluster, or a secret that was rotated away.
+    /// The secret is not in the ring. It belongs to another cluster or was rotated out.
     #[error("sealed under the unknown key {:08x}", u32::from_be_bytes(.0.0))]
     OtherCluster(KeyId),
-    /// It names one of our secrets but does not open under it.
+    /// The datagram names one of our secrets but fails authentication.
     #[error("forged or damaged")]
     Forged,
-    /// Seen before, too old to tell, or an answer to no question of ours.
+    /// The datagram is a duplicate, is too old to check, or answers no challenge of ours.
     #[error("replayed")]
     Replayed,
-    /// The sender's salt is not proven yet and enough of its datagrams are held; or it is a newcomer, and there are too many members.
+    /// Too many datagrams are held for an unproven salt, or the sender is a newcomer and the member
+    /// limit is reached.
     #[error("too many datagrams are held, or too many members are known")]
     Full,
 }
 
-/// Why nothing was sealed. The caller's state is unchanged.
+/// A failure to seal. No state has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// The plaintext does not fit; the caller's mistake.
+    /// The plaintext does not fit. This is a bug in the caller.
     #[error("{0} bytes do not fit into a datagram")]
     TooLong(usize),
-    /// The counter of this salt is used up, or the crypto library failed; only a new [`Sealer`] helps.
+    /// The counter is exhausted or the crypto library failed. A new [`Sealer`] is required.
     #[error("the key cannot be used any more")]
     Exhausted,
 }
 
-/// What came of a received datagram.
+/// The result of handling a received datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Plaintexts from a proven sender, oldest first; may be none, when the datagram served the sealing itself.
+    /// Plaintexts from a proven sender, oldest first. May be empty if the datagram was part of the
+    /// handshake.
     Deliver(Vec<Vec<u8>>),
-    /// Send this datagram back to where the other came from.
+    /// Send this datagram back to the source address.
     Reply(Vec<u8>),
-    /// Kept until its sender answers the challenge that is under way.
+    /// The datagram is held until its sender answers the pending challenge.
     Held,
-    /// Dropped.
+    /// The datagram was dropped.
     Drop(DropReason),
 }
 
@@ -101,7 +107,7 @@ enum Kind {
     Answer = 3,
 }
 
-/// A secret and a salt: one run of one sender.
+/// A secret and a salt, which together identify one run of one sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Source {
     key_id: KeyId,
@@ -161,14 +167,14 @@ impl Header {
     }
 }
 
-/// Unique under one key as the counter never repeats.
+/// Unique per key, because the counter never repeats.
 fn nonce(counter: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[4..].copy_from_slice(&counter.to_be_bytes());
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Seals what this node sends, all of it under one salt.
+/// Seals this node's datagrams, all under one salt.
 pub struct Sealer {
     source: Source,
     key: LessSafeKey,
@@ -176,7 +182,7 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// A sealer under the ring's sending secret. `salt` must be random and never used before.
+    /// Creates a sealer for the ring's sending secret. `salt` must be random and never reused.
     ///
     /// Returns `None` only if the crypto library refuses the key.
     #[must_use]
@@ -193,7 +199,7 @@ impl Sealer {
     /// Seals a plaintext of at most [`PLAINTEXT_BYTES_MAX`] bytes.
     ///
     /// # Errors
-    /// If it is longer, or the key is used up.
+    /// Fails if the plaintext is longer or the key is exhausted.
     pub fn seal(&mut self, plaintext: &[u8]) -> Result<Vec<u8>, SealError> {
         self.seal_as(Kind::Data, plaintext)
     }
@@ -223,7 +229,7 @@ impl Sealer {
     }
 }
 
-/// A salt that has proven to belong to a running member.
+/// A salt that is proven to belong to a running member.
 struct Known {
     key: LessSafeKey,
     window: ReplayWindow,
@@ -238,7 +244,7 @@ struct Pending {
     held: Vec<(u64, Vec<u8>)>,
 }
 
-/// Opens what this node receives.
+/// Opens received datagrams.
 pub struct Opener {
     keys: Arc<ClusterKeys>,
     known: Recent<Source, Known>,
@@ -246,7 +252,7 @@ pub struct Opener {
 }
 
 impl Opener {
-    /// An opener that knows no salt yet.
+    /// Creates an opener with no known salts.
     #[must_use]
     pub fn new(keys: Arc<ClusterKeys>) -> Self {
         Self {
@@ -256,7 +262,8 @@ impl Opener {
         }
     }
 
-    /// Takes a datagram in. `sealer` makes challenges and answers, `rng` their nonces.
+    /// Handles a received datagram. `sealer` seals challenges and answers, and `rng` generates
+    /// their nonces.
     pub fn handle(
         &mut self,
         now: Instant,
@@ -320,7 +327,7 @@ impl Opener {
         }
     }
 
-    /// Keeps an authentic datagram of a salt that may be a recording, and asks its sender for a sign of life.
+    /// Holds an authentic datagram that may be a recording, and challenges its sender.
     fn hold(
         &mut self,
         now: Instant,
@@ -380,7 +387,8 @@ impl Opener {
         }
     }
 
-    /// Admits a salt that sealed our nonce. The window starts at the answer, which is newer than any recording.
+    /// Accepts a salt that has sealed our nonce. The window starts at the answer, which is newer
+    /// than any recording.
     fn prove(&mut self, now: Instant, header: &Header, plaintext: &[u8]) -> Outcome {
         let expected = self.pending.peek(&header.source).is_some_and(|pending| {
             pending.nonce.as_slice() == plaintext && now.duration_since(pending.since) < PENDING_FOR
@@ -399,13 +407,15 @@ impl Opener {
     }
 }
 
-/// A challenge: a nonce, and the salt that is to seal it, so that nobody answers for another.
+/// Builds a challenge. It names the salt that must seal the nonce, so no other member can answer
+/// it.
 fn challenge(source: &Source, nonce: &[u8; NONCE_BYTES], sealer: &mut Sealer) -> Outcome {
     let body = [nonce.as_slice(), &source.key_id.0, &source.salt].concat();
     reply(sealer.seal_as(Kind::Challenge, &body))
 }
 
-/// An answer has the size of its challenge at the most, so answering strangers amplifies nothing.
+/// Answers a challenge. The answer is never larger than the challenge, so it cannot be used for
+/// amplification.
 fn answer(challenge: &[u8], sealer: &mut Sealer) -> Outcome {
     let Some((nonce, rest)) = challenge.split_first_chunk::<NONCE_BYTES>() else {
         return Outcome::Drop(DropReason::Malformed);
@@ -417,7 +427,7 @@ fn answer(challenge: &[u8], sealer: &mut Sealer) -> Outcome {
 }
 
 fn reply(sealed: Result<Vec<u8>, SealError>) -> Outcome {
-    // Both bodies are short; an exhausted key can only be silent.
+    // Both bodies are short, so only an exhausted key fails. No reply is possible then.
     sealed.map_or(Outcome::Drop(DropReason::Full), Outcome::Reply)
 }
 

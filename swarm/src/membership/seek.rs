@@ -1,7 +1,9 @@
-//! When this member asks others what they know. While it is alone it asks seeds often. Once joined it compares its view with random
-//! members: often for some seconds, then now and then. It also asks seeds now and then, so that the halves of a split meet.
+//! Schedules announcements and view comparisons.
 //!
-//! Not here: where seeds come from (discovery), and what is done with the answers (foca).
+//! A lone member announces itself to seeds frequently. After joining, it compares its view with
+//! random members, often for a few seconds and then occasionally. It also keeps contacting seeds
+//! occasionally, so that partitions heal. Discovery supplies the seeds, and foca handles the
+//! responses.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,38 +12,41 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
-/// The first repetition while alone, and by how much each further wait is longer: five tries in the first four seconds, as a
-/// join takes four datagrams, which at 10 % loss all arrive in two of three tries.
+/// Initial retry delay while alone, and its growth factor. This gives five attempts in the first
+/// four seconds. A join takes four datagrams, and at 10 % loss all of them arrive in two out of
+/// three attempts.
 const ALONE_FIRST: Duration = Duration::from_millis(500);
 const ALONE_GROWTH: f64 = 1.25;
-/// The longest wait while alone: what a node that starts before its network adds to its start.
+/// Maximum retry delay while alone. It bounds the extra startup time of a node that starts before
+/// its network.
 const ALONE_LAST: Duration = Duration::from_secs(5);
-/// Between two questions once joined: a split that SWIM has forgotten heals within about this time, as every member of
-/// both halves asks.
+/// Interval between announcements after joining. A partition that SWIM has forgotten heals in about
+/// this time, since every member on both sides announces.
 const JOINED: Duration = Duration::from_secs(30);
-/// How long after joining views are compared often: SWIM's updates fill packets slowly when a whole cluster starts at once,
-/// and at 10 % loss the last one is missed for up to 20 s.
+/// How long views are compared frequently after joining. SWIM's updates spread slowly when a whole
+/// cluster starts at once, and at 10 % loss the last one can be missed for up to 20 s.
 const WARM: Duration = Duration::from_secs(10);
-/// Between two such comparisons.
+/// Interval between comparisons during that period.
 const WARM_INTERVAL: Duration = Duration::from_millis(500);
-/// Between two comparisons later: what SWIM has missed is set right within a few of these. 150 bytes a time with a hundred
-/// members, 700 with thousands.
+/// Interval between later comparisons. A few of them repair anything that SWIM has missed. Each
+/// costs 150 bytes with a hundred members, and 700 with thousands.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
-/// Seeds asked at a time while alone; of a thousand listed ones a few suffice.
+/// Seeds contacted per attempt while alone. A few are enough even if a thousand are listed.
 const SEEDS_AT_ONCE: usize = 5;
-/// Seeds kept: a headless service of the largest cluster supported. More are ignored.
+/// Limit on seeds, enough for a headless service of the largest supported cluster. Further ones are
+/// ignored.
 const SEEDS_MAX: usize = 16_384;
-/// Deadlines are spread by up to this share, so that nodes that started together do not ask together.
+/// Relative jitter on deadlines, which desynchronizes nodes that started together.
 const JITTER: f64 = 0.25;
 
-/// The seeds, and when to ask some or to compare views.
+/// The seeds and the schedule of announcements and comparisons.
 pub(super) struct Seek {
     me: SocketAddr,
     seeds: BTreeSet<SocketAddr>,
     due: Option<Instant>,
     wait: Duration,
     warm_until: Option<Instant>,
-    /// The next comparison; none while alone.
+    /// The next comparison, or `None` while alone.
     compare_at: Option<Instant>,
 }
 
@@ -57,7 +62,7 @@ impl Seek {
         }
     }
 
-    /// This node has another address than before.
+    /// Updates this node's own address.
     pub(super) fn set_own(&mut self, me: SocketAddr) {
         self.me = me;
         self.seeds.remove(&me);
@@ -67,7 +72,7 @@ impl Seek {
         [self.due, self.compare_at].into_iter().flatten().min()
     }
 
-    /// Takes the list over, without this node's own address.
+    /// Replaces the seeds, excluding this node's own address.
     pub(super) fn set_seeds(
         &mut self,
         seeds: BTreeSet<SocketAddr>,
@@ -94,21 +99,22 @@ impl Seek {
         }
     }
 
-    /// Somebody answered.
+    /// Switches to the schedule of a joined member.
     pub(super) fn settle(&mut self, now: Instant, rng: &mut impl RngExt) {
         self.warm_until = Some(now + WARM);
         self.compare_at = Some(now + spread(WARM_INTERVAL, rng));
         self.due = Some(now + spread(JOINED, rng));
     }
 
-    /// Nobody is there any more.
+    /// Switches to the schedule of a lone member.
     pub(super) fn hurry(&mut self, now: Instant, rng: &mut impl RngExt) {
         self.wait = ALONE_FIRST;
         self.compare_at = None;
         self.due = Some(now + spread(ALONE_FIRST, rng));
     }
 
-    /// Whom to ask for what they know, if it is time: several seeds while alone, else a seed that is not known to live, if any.
+    /// Returns the addresses to announce to, if an announcement is due. A lone member picks several
+    /// seeds. A joined one picks at most one seed that is not known to be alive.
     pub(super) fn targets(
         &mut self,
         joined: bool,
@@ -128,7 +134,7 @@ impl Seek {
         Some(targets)
     }
 
-    /// The live member to compare views with, if it is time.
+    /// Returns a live member to compare views with, if a comparison is due.
     pub(super) fn partner(
         &mut self,
         live: &BTreeSet<SocketAddr>,
@@ -151,7 +157,7 @@ impl Seek {
     }
 }
 
-/// Up to `count` of `from`, at random.
+/// Picks up to `count` random addresses.
 pub(super) fn pick(
     from: impl IntoIterator<Item = SocketAddr>,
     count: usize,

@@ -1,5 +1,5 @@
-//! What foca wants to be told later, in the order that it asks for: by deadline, then by kind, so that a probe that
-//! is due together with its own end comes first even when the driver lags.
+//! foca's timers, in the order that it requires: by deadline, then by kind. A probe thus fires
+//! before its own timeout even if the caller polls late.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,14 +10,15 @@ use foca::Timer;
 use super::MEMBERS_MAX;
 use super::identity::Identity;
 
-/// Deaths that are to be forgotten at their time. Later ones are when there is no other room for newcomers.
+/// Queue length at which timers for removing dead members are dropped. Those members are evicted
+/// when newcomers need the space.
 const DEATHS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// A queue of timers: a few per period, one per suspect, and one per death.
 #[derive(Default)]
 pub(super) struct Timers {
     heap: BinaryHeap<Reverse<(Instant, Timer<Identity>, u64)>>,
-    /// Keeps equal ones in the order they came, which a heap would not.
+    /// A sequence number that keeps equal timers in insertion order.
     pushed: u64,
 }
 

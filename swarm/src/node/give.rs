@@ -1,4 +1,4 @@
-//! Turns that others have here, and the pieces that leave on them.
+//! The upload side of a node: its peers' turns and the pieces sent on them.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use super::Node;
 use super::message::{Message, Output};
 use crate::upload::{Step, Ticket};
 
-/// A turn that somebody waits for, has, or uses.
+/// A turn that is queued, offered or in use.
 #[derive(Debug)]
 pub(super) struct Turn {
     to: NodeId,
@@ -19,7 +19,7 @@ pub(super) struct Turn {
 }
 
 impl Node {
-    /// Another node asks for a turn.
+    /// Handles a peer's request for a turn.
     pub(super) fn asked(&mut self, id: TaskId, from: NodeId, holds: u32, now: Instant) {
         if self.held(&id).is_none() {
             return self.send(from, id, Message::NoTurn(Some(ErrorKind::NotFound)));
@@ -63,7 +63,7 @@ impl Node {
         }
     }
 
-    /// The piece to name on a turn.
+    /// Returns the piece to suggest with a turn.
     fn name(&mut self, id: &TaskId, ticket: Ticket) -> Option<PieceIndex> {
         if let Some(pull) = self.find(id).filter(|pull| !self.at(*pull).is_complete()) {
             let getting = &mut self.pulls[pull];
@@ -105,7 +105,7 @@ impl Node {
         }
     }
 
-    /// A piece has left completely; `took` is how long that was.
+    /// Handles an upload that completed in `took`.
     pub fn handle_given(&mut self, ticket: Ticket, took: Duration, now: Instant) {
         let Some(turn) = self.turns.get_mut(&ticket) else {
             return;
@@ -125,7 +125,8 @@ impl Node {
         self.tell(&id, now, |task| task.handle_uploaded(piece, now));
     }
 
-    /// A turn was offered [`crate::times::GONE`] ago: it goes to others if nothing was said to it.
+    /// Call this [`crate::times::GONE`] after offering a turn. An unanswered turn goes to another
+    /// peer.
     pub fn handle_lapsed(&mut self, ticket: Ticket, now: Instant) {
         if self
             .turns
@@ -136,7 +137,7 @@ impl Node {
         }
     }
 
-    /// Gives up the turns of those who are silent.
+    /// Ends the turns of silent peers.
     pub fn forsake(&mut self, silent: impl Fn(NodeId) -> bool, now: Instant) {
         let forsaken: Vec<Ticket> = self
             .turns

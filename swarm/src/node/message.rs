@@ -1,4 +1,4 @@
-//! What nodes say to each other, and what a node wants to have done.
+//! Messages between nodes, and a node's outputs.
 
 use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange, TaskId};
 
@@ -6,78 +6,79 @@ use crate::task::Action;
 use crate::upload::Ticket;
 use crate::wire::{Call, Offer, Reply};
 
-/// What one node says to another about a task.
+/// A message from one node to another about a task.
 #[derive(Clone, Debug)]
 pub enum Message {
-    /// A call to a home, under a number of the caller's.
+    /// A call to a home, with the caller's sequence number.
     Call(u64, Box<Call>),
-    /// The answer.
+    /// The response to a call.
     Reply(u64, Box<Reply>),
-    /// The sender begins a session.
+    /// Opens a session.
     Offer(u64, Box<Offer>),
-    /// The answer.
+    /// The response to an offer.
     Offered(u64, Box<Offer>),
-    /// Asks for a turn, and says how many pieces the sender holds.
+    /// Requests a turn. Carries the number of pieces that the sender holds.
     Ask(u32),
-    /// It is the receiver's turn. The piece is one that only the sender has.
+    /// Offers a turn. May suggest a piece that only the sender has.
     Turn(Ticket, Option<PieceIndex>),
-    /// There is no turn for the receiver; `None` is busy.
+    /// Refuses a turn. `None` means that the sender is busy.
     NoTurn(Option<ErrorKind>),
-    /// The sender waits for no turn any more.
+    /// Withdraws a request for a turn.
     Leave,
-    /// The sender has no use for the turn.
+    /// Passes up a turn.
     Pass(Ticket),
-    /// The sender uses the turn for this piece.
+    /// Takes a turn for this piece.
     Take(Ticket, PieceIndex),
-    /// The sender does not want the piece any more.
+    /// Cancels the request for a piece.
     Cancel(PieceIndex),
-    /// The receiver does not get the piece; `None` is busy.
+    /// Refuses a piece. `None` means that the sender is busy.
     NoPiece(PieceIndex, Option<ErrorKind>),
 }
 
-/// What a node wants to have done.
+/// An action for the caller.
 #[derive(Debug)]
 pub enum Output {
-    /// Send a message. If it waits for an answer ([`Message::awaited`]) and none comes, call [`super::Node::handle_unanswered`].
-    /// A turn that nothing is said to lapses ([`super::Node::handle_lapsed`]).
+    /// Send a message. If it expects a response ([`Message::awaited`]) and none arrives, call
+    /// [`super::Node::handle_unanswered`]. An unanswered turn expires
+    /// ([`super::Node::handle_lapsed`]).
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// About what.
+        /// The task.
         task: TaskId,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// Tell neighbours that these pieces are held ([`super::Node::handle_have`]).
+    /// Announce new pieces to neighbours ([`super::Node::handle_have`]).
     Have {
-        /// Whom.
+        /// The recipients.
         peers: Vec<NodeId>,
-        /// About what.
+        /// The task.
         task: TaskId,
-        /// Which.
+        /// The new pieces.
         pieces: Vec<PieceRange>,
     },
-    /// Tell the cluster how many quarters of a task are held.
+    /// Gossip the number of quarters held of a task.
     Announce(TaskId, u8),
-    /// What concerns the registry, to be answered to the task itself ([`super::Node::tell`]).
+    /// A registry action. Report its result to the task with [`super::Node::tell`].
     Registry(TaskId, Action),
-    /// Send a piece ([`super::Node::handle_piece`]), and call [`super::Node::handle_given`] once it has left.
+    /// Send a piece ([`super::Node::handle_piece`]), then call [`super::Node::handle_given`].
     Serve {
-        /// Names the upload.
+        /// Identifies the upload.
         ticket: Ticket,
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// Of what.
+        /// The task.
         task: TaskId,
-        /// Which.
+        /// The piece.
         piece: PieceIndex,
     },
-    /// Send no more of it.
+    /// Abort an upload.
     Stop(Ticket),
 }
 
 impl Message {
-    /// The number under which the sender waits for an answer, if it does.
+    /// The sequence number, if the message expects a response.
     #[must_use]
     pub fn awaited(&self) -> Option<u64> {
         match self {

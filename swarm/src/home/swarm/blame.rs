@@ -1,5 +1,7 @@
-//! What members say of each other: who has failed somebody, and lacks what it was named for. One word counts for the one who says it, and
-//! for few pieces; two members are believed by the home.
+//! Complaints about members that failed a peer or lacked a piece they were listed for.
+//!
+//! A single complaint affects only the complainant, or a few pieces. The home acts for all members
+//! once two have complained.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -10,22 +12,25 @@ use super::Swarm;
 use crate::home::introductions::DEGREE_MAX;
 use crate::times;
 
-/// Distinct complainants after which a member is named to nobody, for [`times::MEMORY`]. One member's word is not enough.
+/// A member with this many distinct complainants is not offered to any member for
+/// [`times::MEMORY`]. One complaint is not enough.
 const BLAME_QUORUM: usize = 2;
 
-/// Complaints about one member that are remembered, the latest: those of its neighbours.
+/// Limit on complaints kept per member, enough for all its neighbours. The latest are kept.
 const COMPLAINTS_MAX: usize = DEGREE_MAX;
 
-/// One word takes a piece off its holder's list, and so it may be fetched again. That is done for one in so many of a blob's pieces, and
-/// for one more. Whoever is said to lack more has failed the one who says so.
+/// A single report removes a piece from its holder's bitmap, which allows it to be fetched again.
+/// This is done for one in this many of a blob's pieces, plus one. Further reports count as
+/// complaints against the holder.
 const DENIED_SHARE: u32 = 16;
 
-/// What one member says of another.
+/// One member's complaint about another.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Complaint {
     at: Instant,
-    /// Nothing came from the member for a moment, for the first time. It may have been held up: while this home hears from it, the
-    /// complaint counts for the complainant alone. (Of 50 members on two busy cores a fetcher was silent to several for a second.)
+    /// Whether this is a first, brief silence. The member may only have stalled, so the complaint
+    /// counts for the complainant alone while this home still sees it alive. With 50 members on two
+    /// busy cores, a fetcher was silent to several peers for a second.
     silent: bool,
 }
 
@@ -46,8 +51,9 @@ impl Swarm {
             return Err(TrackerError::NotRegistered { task: self.task });
         }
         self.last_used = now;
-        tracing::debug!(task = %self.task, %from, peer = %request.peer, kind = ?request.kind, pieces = ?request.pieces, "a member failed another");
-        // A piece that rotted is no reason to avoid a holder of all the others. It says so itself when it has it again.
+        tracing::debug!(task = %self.task, %from, peer = %request.peer, kind = ?request.kind, pieces = ?request.pieces, "a member reported a peer failure");
+        // One corrupt piece is no reason to avoid the holder of all the others. The holder reports
+        // the piece when it has it again.
         let lacks = request.kind == ErrorKind::NotFound && !request.pieces.is_empty();
         if !(lacks && self.withdraw(request.peer, &request.pieces)) && request.peer != from {
             self.blame(request.peer, from, request.kind == ErrorKind::Silent, now);
@@ -55,7 +61,8 @@ impl Swarm {
         Ok(())
     }
 
-    /// Notes that `culprit` has failed `victim`; `silent` if that is all there is to say.
+    /// Records that `culprit` has failed `victim`. `silent` means that silence was the only
+    /// failure.
     pub(in crate::home) fn blame(
         &mut self,
         culprit: NodeId,
@@ -67,7 +74,8 @@ impl Swarm {
             member
                 .blamed_by
                 .retain(|_, complaint| complaint.is_fresh(now));
-            // It is silent to the same member again, though not to this home: there is something between the two.
+            // Repeated silence towards one member, but not towards this home, points to a bad path
+            // between the two.
             let again = |before: &Complaint| !before.silent || member.heard > Some(before.at);
             let silent = silent && !member.blamed_by.get(&victim).is_some_and(again);
             let oldest = member
@@ -88,7 +96,7 @@ impl Swarm {
         }
     }
 
-    /// Takes pieces off a member's list; false once that was done for too many.
+    /// Removes pieces from a member's bitmap. Returns false once too many have been removed.
     fn withdraw(&mut self, node: NodeId, pieces: &[PieceRange]) -> bool {
         let Some(have) = self
             .members
@@ -113,8 +121,9 @@ impl Swarm {
         true
     }
 
-    /// The members that `asker` is not sent to: itself, those that failed it, and those that failed several. They are few: the
-    /// holders of a piece are counted, and these subtracted, instead of looking at a thousand members.
+    /// Returns the members not to offer to `asker`: itself, those that failed it, and those that
+    /// failed several members. The set is small, so subtracting it from a piece's holder count is
+    /// cheaper than scanning a thousand members.
     pub(super) fn distrusted(&self, asker: NodeId, now: Instant) -> BTreeSet<NodeId> {
         let failed_asker = |node: &&NodeId| {
             let complaint = self
@@ -131,12 +140,12 @@ impl Swarm {
             .collect()
     }
 
-    /// The members that nobody is sent to, because they failed several.
+    /// Returns the members that are never offered because they failed several others.
     pub(in crate::home) fn shunned(&self, now: Instant) -> BTreeSet<NodeId> {
         if self.suspects.is_empty() {
             return BTreeSet::new();
         }
-        // If only one member is left that could complain, its word is enough.
+        // If only one member is left to complain, its complaint is enough.
         let askers = self
             .members
             .values()
@@ -163,7 +172,7 @@ mod tests {
     #![allow(
         clippy::disallowed_methods,
         clippy::unwrap_used,
-        reason = "a test needs some instant to start at"
+        reason = "tests need a starting instant"
     )]
 
     use std::time::Duration;

@@ -1,12 +1,13 @@
-//! Other homes of the same task.
+//! Coordination between several homes of the same task.
 //!
-//! Members may disagree about who is alive: one has just joined, or two halves of a cluster have just met. Each of their homes
-//! would have the whole blob fetched. An active home announces itself to the next members in rank: members that do not know it
-//! use one of those as their home. Two homes that know of each other exchange what their members hold and fetch, and name some
-//! members. Neither lends what the other has lent.
+//! Members may disagree about the membership, for example after a join or when a partition heals.
+//! Each of their homes would then have the whole blob fetched. To prevent this, an active home
+//! announces itself to the next members in rank, since members that do not know it use one of those
+//! as their home. Two homes that know of each other exchange their held and leased pieces and some
+//! member ids. Neither leases a piece that the other has leased.
 //!
-//! Another home's word puts off a lease, and no more: it counts for a piece for [`times::STALE`], once, and the members it names are
-//! neighbours beside those of this home's own.
+//! Another home's claim can only delay a lease. It counts once per piece, for [`times::STALE`]. The
+//! members that it lists are added to this home's introductions and replace none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -20,34 +21,35 @@ use crate::rendezvous;
 use crate::times;
 use crate::wire::HomeNews;
 
-/// Homes of one task that a home listens to, beside itself; others are not heard while those say something.
+/// Limit on other homes tracked per task. Further homes are ignored while the tracked ones are
+/// active.
 const RIVALS_MAX: usize = 4;
 
-/// Members that one home names to another in one message.
+/// Limit on member ids per message.
 const NAMES_MAX: usize = 64;
 
-/// Members of another home that are remembered.
+/// Limit on members remembered for each other home.
 const STRANGERS_KEPT: usize = 1024;
 
-/// What is known of other homes.
+/// The state of other homes.
 #[derive(Debug, Default)]
 pub(super) struct Bridge {
-    /// Those in rank that are told that this is a home, and how it stands with them.
+    /// The members in rank that this home announces itself to.
     ranked: BTreeMap<NodeId, Told>,
     ranked_at: Option<Instant>,
     rivals: BTreeMap<NodeId, Rival>,
-    /// Since when a piece is left to others, if it ever was.
+    /// When each piece was first ceded to another home.
     claimed: Vec<Option<Instant>>,
-    /// Whether it has left the lending to another home for [`times::GONE`].
+    /// Whether this home has already deferred to another for [`times::GONE`].
     deferred: bool,
-    /// The member with which the next names begin.
+    /// The member that starts the next batch of ids.
     named: Option<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Told {
     at: Option<Instant>,
-    /// How often since it last had something to tell itself.
+    /// Announcements sent since the member last had news of its own.
     vain: u32,
 }
 
@@ -55,9 +57,10 @@ struct Told {
 #[derive(Debug)]
 struct Rival {
     heard: Instant,
-    /// Whether this home heard it from that one. Only this is passed on, so that no home hears its own words.
+    /// Whether the claims came directly from that home. Only these are forwarded, so that no home
+    /// receives its own claims.
     itself: bool,
-    /// What its members hold or fetch.
+    /// The pieces that its members hold or are fetching.
     claims: Bitmap,
     members: BTreeSet<NodeId>,
 }
@@ -69,7 +72,7 @@ impl Rival {
 }
 
 impl Bridge {
-    /// Whether another home sees to it that `piece` comes.
+    /// Whether another home is responsible for `piece`.
     pub(super) fn claims(&self, piece: PieceIndex, now: Instant) -> bool {
         let since = self.claimed.get(piece.0 as usize).copied().flatten();
         since.is_some_and(|since| now.saturating_duration_since(since) < times::STALE)
@@ -79,8 +82,8 @@ impl Bridge {
                 .any(|rival| rival.speaks(now) && rival.claims.contains(piece))
     }
 
-    /// Members of other homes for `node` to meet, the same ones each time. They come beside its neighbours, so that whoever makes up
-    /// names is in nobody's place.
+    /// Returns members of other homes to introduce to `node`, the same ones each time. They are
+    /// added to its neighbours, so fabricated ids displace no real member.
     pub(super) fn strangers(&self, node: NodeId, fit: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let mut strangers = Vec::new();
         for rival in self.rivals.values() {
@@ -94,7 +97,7 @@ impl Bridge {
         strangers
     }
 
-    /// Forgets a member.
+    /// Removes a member.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.ranked.remove(&node);
         self.rivals.remove(&node);
@@ -103,7 +106,7 @@ impl Bridge {
         }
     }
 
-    /// Whether there is room to listen to `home`.
+    /// Whether `home` is tracked or can be added.
     fn listens_to(&mut self, home: NodeId, now: Instant) -> bool {
         if self.rivals.len() >= RIVALS_MAX && !self.rivals.contains_key(&home) {
             self.rivals.retain(|_, rival| rival.speaks(now));
@@ -111,7 +114,8 @@ impl Bridge {
         self.rivals.len() < RIVALS_MAX || self.rivals.contains_key(&home)
     }
 
-    /// Those who are due to be told. What one has told by itself was answered.
+    /// Returns the members that are due an announcement. A home that sent news itself has already
+    /// had a response.
     fn due(&mut self, now: Instant) -> Vec<NodeId> {
         let rivals = &self.rivals;
         let due = |(node, told): &(&NodeId, &mut Told)| {
@@ -131,7 +135,7 @@ impl Bridge {
 }
 
 impl Swarm {
-    /// Whether somebody is getting the task by this home.
+    /// Whether any member is pulling the task through this home.
     fn acts(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last_used) < times::TIMEOUT
             && self
@@ -140,7 +144,8 @@ impl Swarm {
                 .any(|member| member.registered && !member.is_complete())
     }
 
-    /// What is to be told to whom. `rank` gives the members in rank, without this one.
+    /// Returns the announcements that are due. `rank` returns the members in rank order, excluding
+    /// this one.
     pub(in crate::home) fn news(
         &mut self,
         now: Instant,
@@ -169,7 +174,7 @@ impl Swarm {
             .collect()
     }
 
-    /// What this home has to tell to another one.
+    /// Builds this home's news for another home.
     fn tell(&mut self, to: NodeId, now: Instant) -> Option<HomeNews> {
         let geometry = self.geometry?;
         let mut held = Bitmap::new(geometry.pieces());
@@ -217,7 +222,8 @@ impl Swarm {
         })
     }
 
-    /// Another home has told what it knows, by itself or since it was told; says whether there is a home here that it concerns.
+    /// Applies another home's news, from a request or a response. Returns whether this member is an
+    /// active home that accepted it.
     pub(in crate::home) fn hear(
         &mut self,
         from: NodeId,
@@ -269,7 +275,8 @@ impl Swarm {
         true
     }
 
-    /// Leaves to another home what its members hold or fetch. What they are known to hold is among the `claims`.
+    /// Cedes to another home the pieces that its members hold or are fetching. `claims` includes
+    /// `held`.
     fn leave_to(
         &mut self,
         home: NodeId,
@@ -289,12 +296,12 @@ impl Swarm {
             }
         }
         if rendezvous::before(&self.task, home, me) {
-            // Once, or whoever makes up homes would keep this one from lending.
+            // Defer only once. Otherwise fabricated homes could block leasing indefinitely.
             if !std::mem::replace(&mut bridge.deferred, true) {
-                // By then those who left that home though it is alive have come back to it.
+                // By then, members that wrongly left that home have returned to it.
                 self.defers = Some(now + times::GONE);
             }
-            // If it is lent here as well, that was before either knew.
+            // Any overlapping lease here was granted before the homes knew of each other.
             self.leases.leave(&new, held);
         }
         let members = bridge
@@ -313,7 +320,7 @@ impl Swarm {
         );
     }
 
-    /// What another home that has told what it knows is answered.
+    /// Applies another home's news and returns the response.
     pub(in crate::home) fn compare(
         &mut self,
         from: NodeId,

@@ -1,4 +1,4 @@
-//! Which run a member may fetch from the registry, and when one that may fetch none asks again.
+//! Chooses the run to lease to a member, and the retry delay for a member that gets none.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::home::lease::{RUNS_ALONE, run_length};
 use crate::times;
 
 impl Swarm {
-    /// The run that `from` may fetch, if it is its turn.
+    /// Returns the run that `from` may fetch now, if any.
     pub(super) fn next_run(
         &self,
         from: NodeId,
@@ -37,7 +37,8 @@ impl Swarm {
             Mark::Only.is_on(&request.lacking),
             Mark::Last.is_on(&request.lacking),
         );
-        // By what may be the last request of a member all that is left is fetched: others' may be over at the same moment.
+        // A member's possibly last request covers all that remains, since other members may run out
+        // of requests at the same moment.
         let length = |open: u32| {
             if last {
                 open
@@ -82,8 +83,9 @@ impl Swarm {
         if defers || full || busy {
             return None;
         }
-        // A piece that its holder does not give to this member comes from others. Only a piece that nobody gets from its holder
-        // is fetched again, beside what a client waits for.
+        // If a holder fails only this member, other peers can supply the piece. Apart from pieces
+        // that a client is waiting for, a piece is fetched again only if its holders are shunned by
+        // all.
         if shunned.contains(&from) {
             return None;
         }
@@ -99,8 +101,9 @@ impl Swarm {
         })
     }
 
-    /// Runs that there may be at a time, and how many of them one member may have: few members have several each. A member that
-    /// is alone may have all, because it opens another only if that raises the rate.
+    /// Returns the limits on concurrent runs, in total and per member. With few members, each may
+    /// have several. A lone member may have all, because it opens another only if that raises
+    /// throughput.
     fn runs_max(&self) -> (usize, usize) {
         let most = self.tuning.fetchers;
         let lacking = self
@@ -113,7 +116,8 @@ impl Swarm {
         }
     }
 
-    /// Leases what nobody holds to `node`, whose registry gives the blob only as a whole, unless another member reads it so.
+    /// Leases all pieces without a holder to `node`, whose registry serves the blob only whole.
+    /// Returns `None` if another member has such a lease.
     pub(super) fn lend_whole(
         &mut self,
         node: NodeId,
@@ -141,15 +145,15 @@ impl Swarm {
             .grant_whole(LeaseId(*next_lease), node, lacks, now)
     }
 
-    /// Whether the first piece is on its way to the first fetcher, who is left alone with it. Where this home took over there was
-    /// something before, which may come to light yet.
+    /// Whether the first fetcher is still fetching the first piece alone. This does not apply after
+    /// a takeover, where earlier progress may yet be reported.
     fn first_alone(&self, now: Instant) -> bool {
         self.defers.is_none() && !self.has_holders() && self.leases.first_alone(now)
     }
 
-    /// When a member that was lent nothing shall ask again.
+    /// The retry delay for a member that got no lease.
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
-        // Others shall fetch as soon as the first piece is there.
+        // Other members should start fetching as soon as the first piece arrives.
         let base = if self.first_alone(now) {
             times::MOMENT
         } else {

@@ -1,4 +1,4 @@
-//! Whom a member of a task is introduced to, and when it is told whom it knows.
+//! Chooses a member's neighbours and decides when to resend the full list.
 
 use std::time::Instant;
 
@@ -10,8 +10,9 @@ use crate::home::introductions::{DEGREE, DEGREE_MAX, DEGREE_NEW};
 use crate::times;
 
 impl Swarm {
-    /// Introduces `from` to others, and names them, and now and then all whom it knows, since it may have lost one. Whoever failed
-    /// it or several is left out: a neighbour is asked for pieces like a source.
+    /// Introduces `from` to more members and returns them. Periodically returns all its neighbours,
+    /// in case it has lost one. Members that failed it or several others are excluded, because
+    /// neighbours also serve as sources.
     pub(super) fn introduce(
         &mut self,
         from: NodeId,
@@ -19,13 +20,13 @@ impl Swarm {
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
         let distrusted = self.distrusted(from, now);
-        // Those who begin with it have come after a moment, and know it then.
+        // Members that start at the same time register shortly and fill the remaining slots.
         let came = self.members.get(&from).and_then(|member| member.came);
         let new = came.is_some_and(|at| now.saturating_duration_since(at) < times::SILENCE)
             && self.members.len() > DEGREE_MAX;
         let degree = if new { DEGREE_NEW } else { DEGREE };
         let mut neighbours = self.introductions.introduce(from, degree, &distrusted, rng);
-        // Names are most of what a home of thousands says.
+        // Neighbour ids make up most of the traffic of a home with thousands of members.
         if let Some(member) = self.members.get_mut(&from)
             && member
                 .named
