@@ -1,5 +1,7 @@
-//! The admin port: a page for people, liveness, readiness, metrics, what came from where, and how the process was started.
-//! Read-only but for preheats and the removal of a task, loopback by default (S19). `access` says who may use it.
+//! The admin port: the web page, health checks, metrics, traffic sources and process information.
+//!
+//! It listens on loopback by default (S19). It is read-only except for preheats, removing tasks,
+//! forgetting tags and releasing images. `access` decides which clients may use it.
 
 mod access;
 mod health;

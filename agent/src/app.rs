@@ -1,10 +1,13 @@
-//! The composition root: runs the parts of an agent, and takes them down in order.
+//! The composition root: starts the agent's components and stops them in order.
 //!
-//! `start` builds every part from the configuration, which [`wiring`] turns into the parts' own settings; `housekeeping` looks after the
-//! cache. [`epoch`] keeps a restarted node ahead of its former self, `acquaintances` lets it find its cluster again, `inform` tells
-//! the homes of blobs what is here of them, `seed` keeps blobs for others. [`telemetry`] sets the log up, `descriptors` the limit of open files; `zone` finds out
-//! where the node stands, `taint` lets pods come to it; [`activation`] takes listeners from systemd, [`notify`] tells it how the agent
-//! is; `reload` says what has changed in the configuration.
+//! - `start` builds the components, and [`wiring`] derives their settings from the configuration.
+//! - `housekeeping` maintains the cache, and `seed` keeps blobs for other members.
+//! - [`epoch`] distinguishes restarts, and `acquaintances` helps a restarted node rejoin.
+//! - `inform` reports local blobs to their homes.
+//! - [`telemetry`] sets up logging, and `descriptors` raises the open file limit.
+//! - `zone` finds the node's zone, and `taint` removes its startup taint.
+//! - [`activation`] takes listeners from systemd, and [`notify`] reports the agent's state to it.
+//! - `reload` applies and reports configuration changes.
 
 mod acquaintances;
 pub mod activation;
@@ -41,22 +44,23 @@ use tokio_util::task::TaskTracker;
 
 use activation::Passed;
 
-/// How long pulls may take to end: their goodbyes take a second at the most.
+/// The time allowed for pulls to end. Their goodbyes take at most a second.
 const PULLS_END: Duration = Duration::from_millis(1500);
 
-/// How long their clients' connections may take to end once nothing is streamed to them any more.
+/// The time allowed for client connections to close after their pulls have ended.
 const CUT: Duration = Duration::from_millis(500);
 
-/// How long uploads may take after that.
+/// The time allowed for uploads after that.
 const UPLOAD_DRAIN: Duration = Duration::from_secs(2);
 
-/// What the whole stop may take where `drain` is no longer, as service managers and the documents have it.
+/// The limit for the whole shutdown with the default `drain`. Service units and documents rely on
+/// it.
 const STOP_MAX: Duration = Duration::from_secs(10);
 
-/// Reserve for the steps without a timeout: ending the loops, closing files.
+/// A reserve for the steps without a timeout: ending loops and closing files.
 const STOP_REST: Duration = Duration::from_millis(500);
 
-// Leaving goes on beside the draining of clients; all else is one after the other.
+// Leaving the cluster overlaps with draining clients. All other steps are sequential.
 const _: () = {
     assert!(LEAVE_TIMEOUT.as_millis() <= DRAIN.as_millis());
     let steps = [DRAIN, PULLS_END, CUT, UPLOAD_DRAIN, CLOSE_MAX, STOP_REST];
@@ -68,16 +72,16 @@ const _: () = {
     assert!(sum_ms < STOP_MAX.as_millis());
 };
 
-/// The others, and the way to them.
+/// The membership and the transport to other members.
 type Peers = (Arc<Gossip>, Transport);
 
-/// An agent that runs.
+/// A running agent.
 struct Running {
-    /// How long clients may take at the end.
+    /// The time that clients get to finish at shutdown.
     drain: Duration,
     metrics: Arc<Metrics>,
     tally: Arc<Tally>,
-    /// None without a secret, and neither is discovery.
+    /// `None` without a secret, as is `discovery`.
     peers: Option<Peers>,
     discovery: Option<Discovery>,
     tracker: Arc<GossipTracker>,
@@ -88,30 +92,30 @@ struct Running {
     tasks: Tasks,
 }
 
-/// What goes on in an agent, and what stops it.
+/// The agent's background tasks and their cancellation tokens.
 #[derive(Default)]
 struct Tasks {
-    /// Stops what takes new work from clients.
+    /// Stops the tasks that accept work from clients.
     front: CancellationToken,
     fronts: TaskTracker,
-    /// Stops what serves peers, and the housekeeping.
+    /// Stops the tasks that serve peers, and the housekeeping.
     back: CancellationToken,
     backs: TaskTracker,
 }
 
 impl Tasks {
-    /// Goes on with what may be left at any moment, until peers are served no more.
+    /// Spawns a cancel-safe task that runs until the agent stops serving peers.
     fn keep(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.backs
             .spawn(self.back.clone().run_until_cancelled_owned(task));
     }
 }
 
-/// Runs the agent until SIGTERM or SIGINT. `passed` is what [`activation::take`] found. On SIGHUP
-/// `read` reads the configuration again, and `log` takes over what that says of it.
+/// Runs the agent until SIGTERM or SIGINT. `passed` comes from [`activation::take`]. On SIGHUP,
+/// `read` reloads the configuration and `log` applies its filter.
 ///
 /// # Errors
-/// If a part cannot be started: says which and why. Whatever had been started is stopped again.
+/// Fails if a component cannot start. The components that did start are stopped.
 pub async fn run(
     mut config: Config,
     passed: Passed,
@@ -120,7 +124,7 @@ pub async fn run(
         telemetry::Log,
     ),
 ) -> anyhow::Result<()> {
-    // Before anything is started: a signal during the start stops it right after.
+    // Install the handlers first, so that a signal during startup stops the agent right afterwards.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;
@@ -143,7 +147,7 @@ pub async fn run(
 }
 
 impl Running {
-    /// Leaves the cluster, lets what is being served finish, and closes.
+    /// Leaves the cluster, drains clients and peers, and closes everything.
     async fn stop(self) {
         let Tasks {
             front,
@@ -154,26 +158,26 @@ impl Running {
         front.cancel();
         fronts.close();
         backs.close();
-        // Until then this node is of use to others as before.
+        // The node keeps serving peers during this part of the drain.
         let _ = tokio::time::timeout(self.drain.saturating_sub(DRAIN), fronts.wait()).await;
         let leave = async {
             if let Some((gossip, _)) = &self.peers {
                 gossip.leave().await;
             }
         };
-        // Others stop asking while the last clients are served.
+        // Leave now, so that peers stop sending requests while the last clients finish.
         let drained = tokio::time::timeout(DRAIN, fronts.wait());
         let (drained, ()) = tokio::join!(drained, leave);
         if drained.is_err() {
-            tracing::warn!("clients are cut off that were still being served");
+            tracing::warn!("disconnecting clients that did not finish in time");
         }
         if tokio::time::timeout(PULLS_END, self.flights.stop())
             .await
             .is_err()
         {
-            tracing::warn!("pulls are cut off that had not ended");
+            tracing::warn!("aborting pulls that did not end in time");
         }
-        // Responses that were being streamed have ended with their pulls.
+        // Streamed responses have ended with their pulls.
         let _ = tokio::time::timeout(CUT, fronts.wait()).await;
         back.cancel();
         backs.wait().await;

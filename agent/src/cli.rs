@@ -1,7 +1,7 @@
-//! The command line: what is asked for ([`args`]), and the commands beside the agent ([`keys`], [`config`],
+//! The command line: its arguments ([`args`]) and the auxiliary commands ([`keys`], [`config`],
 //! [`node`], [`pod`]).
 //!
-//! Not here: the agent and the demo, which are only parsed.
+//! For `agent` and `demo`, this module only parses the arguments.
 
 pub mod agent;
 pub mod args;

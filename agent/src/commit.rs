@@ -1,12 +1,12 @@
-//! The commit that the program is built from, read when this file is compiled.
+//! The commit that the program is built from, read at compile time.
 
-/// So many digits name a commit.
+/// The length of an abbreviated commit ID.
 const DIGITS: usize = 12;
 
-/// Of all that is read, the digits alone are put into the program.
+/// Only these digits end up in the binary, not the whole file.
 static COMMIT: [u8; DIGITS] = last(include_bytes!(env!("COMMITS_FILE")));
 
-/// The first digits of the commit, if anything names it.
+/// Returns the abbreviated commit ID, if known.
 pub(crate) fn checked_out() -> Option<&'static str> {
     std::str::from_utf8(&COMMIT)
         .ok()
@@ -14,7 +14,8 @@ pub(crate) fn checked_out() -> Option<&'static str> {
         .filter(|digits| !digits.is_empty())
 }
 
-/// The commit of the last line, each of which is `BEFORE AFTER ...`. Where there is none, and behind one that is short, blanks.
+/// Extracts the commit from the last `BEFORE AFTER ...` line, padded with spaces if it is short or
+/// missing.
 const fn last(lines: &[u8]) -> [u8; DIGITS] {
     let mut at = lines.len().saturating_sub(1);
     while at > 0 && lines[at - 1] != b'\n' {

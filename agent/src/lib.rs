@@ -1,11 +1,13 @@
-//! The agent as a whole, put together of its rooms.
+//! The agent, assembled from its crates.
 //!
-//! Each room is a crate beside `src/`, with a first page that says what it is for. A request goes down this list: `proxy` takes it,
-//! `exchange` pulls what it wants, from other members over `transport` and from registries over `upstream`, and `store` checks and keeps the
-//! bytes. `config` is what the operator wants; `tools` is what the program does without an agent; `common` is for all.
+//! The crates are next to `src/`. `proxy` accepts a request. `exchange` pulls the data, from other
+//! members through `transport` and from registries through `upstream`. `store` verifies and caches
+//! it. `config` parses the configuration, `tools` has the commands that need no agent, and `common`
+//! has shared utilities.
 //!
-//! Here: [`app`] starts and stops the rooms, [`admin`] is for operators and their tools, [`preheat`] has images fetched before anybody
-//! asks for them, [`cli`] is the command line, and [`program`] does what it says.
+//! In this crate, [`app`] starts and stops the components, [`admin`] serves operators and their
+//! tools, and [`preheat`] fetches images ahead of time. [`cli`] defines the command line, and
+//! [`program`] dispatches it.
 
 pub mod admin;
 pub mod app;

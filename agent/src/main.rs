@@ -1,11 +1,11 @@
-//! `darter`: the command line, which is all in the library. What stands here is compiled for each commit.
+//! The `darter` binary. It is recompiled for every commit, so all logic is in the library.
 
 mod commit;
 
 use std::process::ExitCode;
 
-/// Gives back what a pull took: with the allocator of glibc an agent at rest holds twice as much. That of musl, which static
-/// builds would have, takes twice the time in the kernel.
+/// mimalloc returns memory after a pull: with glibc's allocator an idle agent holds twice as much.
+/// musl's, the default for static builds, spends twice the time in the kernel.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,11 +1,11 @@
-//! Fetches images and files before anybody asks for them, as the `/preheats` of Dragonfly v1 did: Harbor calls them when an image is
-//! pushed, `darter preheat` when a person wants to.
+//! Fetches images and files ahead of time, like `/preheats` in Dragonfly v1. Harbor requests a
+//! preheat when an image is pushed, and `darter preheat` does so on demand.
 //!
-//! A preheat is a client of this node's own proxy whose bytes nobody keeps: what it may have, and where that comes from, is decided
-//! as for every other client. What it has fetched is in the cache, and the cluster gets it from there: at once where the request
-//! names nodes, else when somebody asks.
+//! A preheat is a client of this node's proxy that discards the response. It is authorized and
+//! routed like any other client. The data stays in the cache. Other nodes fetch it from there:
+//! immediately if the request names them, otherwise on demand.
 //!
-//! Not here: the routes (`admin::preheats`).
+//! The routes are in `admin::preheats`.
 
 mod client;
 mod image;
@@ -35,54 +35,54 @@ use darter_exchange::command::{Commander, Nodes, Report};
 use darter_exchange::pull::tasks_of;
 use darter_images::{ImageName, Images};
 
-/// Preheats that run at a time; further ones are refused, and may be asked for again.
+/// The most concurrent preheats. Further ones are refused and can be retried.
 const RUNNING_MAX: usize = 16;
 
-/// Preheats that can be asked about. Of the oldest nothing is known any more, whatever became of it.
+/// The most preheats to remember. The oldest is forgotten, whatever its state.
 const KNOWN_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// So long after its end a preheat is not made again: a tag may mean another image by then.
+/// How long a finished preheat is not repeated. After that, its tag may point to another image.
 const FRESH: Duration = Duration::from_secs(60);
 
-/// Longer than any image takes.
+/// The timeout for a preheat, longer than any image takes.
 const LONGEST: Duration = Duration::from_secs(6 * 3600);
 
-/// Opens a connection to the proxy, like one from a client on this host.
+/// Opens a connection to the proxy as a local client.
 pub type Connect = Arc<dyn Fn() -> DuplexStream + Send + Sync>;
 
-/// What is to be fetched.
+/// The kind of content to fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     /// All blobs of an image, named by the URL of its manifest.
     Image,
-    /// What a URL gives.
+    /// The file at a URL.
     File,
-    /// Files of a model, which is named as in `hf://ORG/MODEL`.
+    /// The files of a model, named as `hf://ORG/MODEL`.
     Model,
 }
 
-/// A request for a preheat. What Harbor says besides is in the URL already.
+/// A preheat request. Harbor's other fields repeat parts of the URL.
 #[derive(Clone, Deserialize)]
 pub struct Request {
-    /// Of what.
+    /// The kind of content.
     #[serde(rename = "type")]
     pub kind: Kind,
-    /// Where it is.
+    /// The URL of the content.
     pub url: String,
-    /// Parameters of the URL that do not tell files apart, separated by `&`.
+    /// Query parameters to ignore when identifying a file, separated by `&`.
     #[serde(default)]
     pub filter: Option<String>,
-    /// Tells files apart that have the same URL.
+    /// Distinguishes files that have the same URL.
     #[serde(default)]
     pub identifier: Option<String>,
-    /// Sent along. They may hold credentials.
+    /// Headers to send. They may contain credentials.
     #[serde(default)]
     pub headers: std::collections::BTreeMap<String, serde_json::Value>,
-    /// Which of the images of an index: `linux/arm64`, or `all`. This node's own if nothing is said.
+    /// The platform to select from an index: `linux/arm64`, or `all`. Defaults to this node's.
     #[serde(default)]
     pub platform: Option<String>,
-    /// Where it is wanted: `all`, a number of nodes, or `zone=NAME`. On this node alone if nothing is said.
+    /// The target nodes: `all`, a number, or `zone=NAME`. Defaults to this node only.
     #[serde(default)]
     pub nodes: Option<String>,
     /// The number of nodes that keep the image until it is released.
@@ -90,19 +90,19 @@ pub struct Request {
     pub keep: Option<u8>,
 }
 
-/// Why there is no preheat.
+/// The reason that a preheat was not started.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The asker's mistake.
+    /// The request is invalid.
     #[error("{0}")]
     Wrong(String),
-    /// Later may work.
+    /// Too many preheats are running. A retry may succeed.
     #[error("{RUNNING_MAX} preheats are running already")]
     Busy,
 }
 
 impl Refusal {
-    /// What HTTP calls it.
+    /// Returns the matching HTTP status.
     #[must_use]
     pub fn status(&self) -> StatusCode {
         match self {
@@ -112,16 +112,16 @@ impl Refusal {
     }
 }
 
-/// What came of a request.
+/// The result of a request, with the preheat's ID.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It runs.
+    /// The preheat is running.
     Started(String),
-    /// It was done a moment ago.
+    /// The same preheat finished recently.
     Done(String),
 }
 
-/// What is told of a preheat, in the words of Dragonfly v1; the bytes are new.
+/// A preheat's status in the format of Dragonfly v1, extended with progress counts.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Shown {
@@ -130,19 +130,19 @@ pub struct Shown {
     start_time: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     finish_time: Option<String>,
-    /// `RUNNING`; `SUCCESS`, all of it is in the cache; or `FAILED`, it has ended early, and what came is kept.
+    /// `RUNNING`, `SUCCESS` (fully cached) or `FAILED` (ended early; downloaded data is kept).
     status: &'static str,
     error_msg: String,
-    /// Bytes that are known to be wanted so far, and those that have come.
+    /// The total bytes known so far. `done` counts those received.
     bytes: u64,
     done: u64,
-    /// Nodes that are to have it, and those that do.
+    /// The number of target nodes. `nodes_done` counts those that are complete.
     nodes: u64,
     nodes_done: u64,
 }
 
 impl Shown {
-    /// What Dragonfly 2 calls its state, and why it has failed.
+    /// Returns the Dragonfly 2 state and the error message.
     #[must_use]
     pub fn state(&self) -> (&'static str, &str) {
         let state = match self.status {
@@ -153,13 +153,13 @@ impl Shown {
         (state, &self.error_msg)
     }
 
-    /// Its name.
+    /// Returns the preheat's ID.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// When it began and when it was last seen to go on, in the words of RFC 3339.
+    /// Returns the start and end times in RFC 3339 format. Both are the start time while it runs.
     #[must_use]
     pub fn times(&self) -> [&str; 2] {
         [
@@ -169,7 +169,7 @@ impl Shown {
     }
 }
 
-/// How far a preheat is.
+/// The progress of a preheat.
 #[derive(Debug, Default)]
 struct Progress {
     wanted: AtomicU64,
@@ -188,9 +188,9 @@ struct Task {
 /// The preheats of this node.
 pub struct Preheats {
     connect: Connect,
-    /// Where models are.
+    /// The model hub.
     hub: Option<Uri>,
-    /// Reaches the others; `None` without peers.
+    /// Sends commands to other members; `None` without peers.
     commander: Option<Commander>,
     images: Arc<Images>,
     tasks: Mutex<LruCache<String, Task>>,
@@ -199,7 +199,7 @@ pub struct Preheats {
 }
 
 impl Preheats {
-    /// None yet. They end when `stopping` says so.
+    /// Creates an empty set. Cancelling `stopping` ends all preheats.
     #[must_use]
     pub fn new(
         connect: Connect,
@@ -220,10 +220,10 @@ impl Preheats {
         })
     }
 
-    /// Begins a preheat, unless the same one runs or was done a moment ago.
+    /// Starts a preheat, unless an identical one is running or finished recently.
     ///
     /// # Errors
-    /// See [`Refusal`]; nothing has begun.
+    /// See [`Refusal`]. Nothing is started on error.
     pub fn start(self: &Arc<Self>, request: Request) -> Result<Outcome, Refusal> {
         let id = id_of(&request);
         let job = Job::new(request, self)?;
@@ -263,7 +263,7 @@ impl Preheats {
             let ended = match stop.run_until_cancelled(work).await {
                 Some(Ok(ended)) => ended.map_err(|failure| failure.to_string()),
                 Some(Err(_)) => Err(format!(
-                    "it was not done after {} h",
+                    "timed out after {} h",
                     LONGEST.as_secs() / 3600
                 )),
                 None => Err("it was stopped".to_owned()),
@@ -286,7 +286,7 @@ impl Preheats {
         Ok(Outcome::Started(id))
     }
 
-    /// How a preheat is; none if it is not known.
+    /// Returns a preheat's status, or `None` if it is unknown.
     #[must_use]
     pub fn look(&self, id: &str) -> Option<Shown> {
         let mut tasks = lock(&self.tasks);
@@ -315,7 +315,7 @@ impl Preheats {
         })
     }
 
-    /// The whole name of the preheat that begins so.
+    /// Returns the full ID of the preheat with this prefix.
     #[must_use]
     pub fn find(&self, beginning: &str) -> Option<String> {
         lock(&self.tasks)
@@ -325,7 +325,8 @@ impl Preheats {
             .cloned()
     }
 
-    /// Stops a preheat and forgets it; tells whether it was known. What came stays in the cache.
+    /// Cancels and forgets a preheat, and returns whether it existed. Downloaded data stays in the
+    /// cache.
     pub fn forget(&self, id: &str) -> bool {
         let task = lock(&self.tasks).pop(id);
         task.is_some_and(|task| {
@@ -335,16 +336,16 @@ impl Preheats {
     }
 }
 
-/// What a request names.
+/// The content that a request names.
 enum Source {
     Image(Uri, Platform),
     File(Uri),
-    /// A model of the hub that is there.
+    /// A hub's URL and a model on it.
     Model(Uri, Model),
 }
 
 impl Source {
-    /// Checks an order to keep it on so many nodes.
+    /// Validates a request to keep the source on `copies` nodes.
     fn kept(&self, copies: u8) -> Result<(ImageName, u8), Refusal> {
         let name = match self {
             Self::Image(url, _) => url
@@ -359,13 +360,13 @@ impl Source {
     }
 }
 
-/// A request that was checked.
+/// A validated request.
 struct Job {
     client: Client,
     source: Source,
-    /// Who else is to have it.
+    /// The other nodes to preheat.
     others: Option<(Commander, Nodes)>,
-    /// The image that is to be kept, and on how many nodes.
+    /// The image to keep, and on how many nodes.
     keep: Option<(ImageName, u8)>,
     images: Arc<Images>,
 }
@@ -377,24 +378,24 @@ impl Job {
         for (name, value) in &request.headers {
             let value = value
                 .as_str()
-                .ok_or_else(|| wrong("a header is not text"))?;
+                .ok_or_else(|| wrong("a header value is not a string"))?;
             let header = (name.parse::<HeaderName>().ok()).zip(HeaderValue::from_str(value).ok());
-            let (name, value) = header.ok_or_else(|| wrong("a header cannot be sent"))?;
+            let (name, value) = header.ok_or_else(|| wrong("a header has an invalid name or value"))?;
             headers.insert(name, value);
         }
         let url = || {
-            let url: Uri = request.url.parse().map_err(|_| wrong("url is none"))?;
+            let url: Uri = request.url.parse().map_err(|_| wrong("url is not a valid URL"))?;
             let known = matches!(url.scheme_str(), Some("http" | "https"));
             known
                 .then_some(url)
-                .ok_or_else(|| wrong("url is not one of http or https"))
+                .ok_or_else(|| wrong("url must use http or https"))
         };
         let source = match request.kind {
             Kind::Image => {
                 let url = url()?;
                 if !image::is_manifest(&url) {
                     return Err(wrong(
-                        "url is not that of a manifest: .../v2/NAME/manifests/TAG",
+                        "url is not a manifest URL: .../v2/NAME/manifests/TAG",
                     ));
                 }
                 let platform = request
@@ -403,7 +404,7 @@ impl Job {
                     .map_or_else(|| Ok(Platform::own()), str::parse);
                 Source::Image(
                     url,
-                    platform.map_err(|_| wrong("platform is not like linux/amd64, nor all"))?,
+                    platform.map_err(|_| wrong("platform must be all or look like linux/amd64"))?,
                 )
             }
             Kind::File => Source::File(url()?),
@@ -425,10 +426,10 @@ impl Job {
                     form.append_pair(name, value);
                 }
             }
-            // What is encoded so is always a header value.
+            // Form encoding always produces a valid header value.
             headers.insert(
                 FILE_MARK,
-                HeaderValue::try_from(form.finish()).map_err(|_| wrong("filter is none"))?,
+                HeaderValue::try_from(form.finish()).map_err(|_| wrong("invalid filter"))?,
             );
         }
         let nodes = request
@@ -481,7 +482,7 @@ impl Job {
         }
     }
 
-    /// What people call it.
+    /// Returns a name for messages.
     fn name(&self) -> String {
         match &self.source {
             Source::Image(url, _) | Source::File(url) => url.path().to_owned(),
@@ -489,7 +490,7 @@ impl Job {
         }
     }
 
-    /// Has other members get what is here now.
+    /// Makes other members fetch the tasks that this node now has.
     async fn spread(
         &self,
         commander: &Commander,
@@ -497,7 +498,7 @@ impl Job {
         tasks: &[(TaskId, u64)],
         progress: &Progress,
     ) -> Result<(), Failure> {
-        // The same one each time, however they came.
+        // Use the smallest ID, so that the choice does not depend on arrival order.
         let Some((first, _)) = tasks.iter().min() else {
             return Err(Failure::Unshared { path: self.name() });
         };
@@ -517,7 +518,7 @@ impl Job {
     }
 }
 
-/// Which members do not have it, and what can be done about that.
+/// Describes the members that failed, with advice.
 fn missing(report: &Report) -> String {
     let others: Vec<_> = report
         .failed
@@ -525,10 +526,12 @@ fn missing(report: &Report) -> String {
         .filter(|member| !report.earlier.contains(member))
         .collect();
     let others = (!others.is_empty())
-        .then(|| format!("not on {}: ask again to try those once more", named(others)));
+        .then(|| format!("not on {}: ask again to retry those nodes", named(others)));
     let earlier = (!report.earlier.is_empty()).then(|| {
         let members = named(&report.earlier);
-        format!("not on {members}: an earlier release runs there, which cannot be told to, and fetches it when somebody pulls it there")
+        format!(
+            "not on {members}: an earlier release runs there, which does not support remote \
+             preheats and fetches it on the first pull")
     });
     others
         .into_iter()
@@ -537,7 +540,7 @@ fn missing(report: &Report) -> String {
         .join("; ")
 }
 
-/// Names what is asked for. Who asks does not matter: the cache is the same.
+/// Derives an ID from the requested content. Credentials are excluded, because the cache is shared.
 fn id_of(request: &Request) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("darter: a preheat");
     let said = [&request.filter, &request.identifier, &request.platform]
@@ -578,7 +581,7 @@ mod tests {
         };
         assert_eq!(
             said(&[1], &[]),
-            "not on 10.0.0.1:1: ask again to try those once more"
+            "not on 10.0.0.1:1: ask again to retry those nodes"
         );
         let (both, old) = (said(&[1, 2], &[2]), said(&[2], &[2]));
         assert!(

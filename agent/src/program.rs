@@ -1,4 +1,4 @@
-//! What the program does with its arguments. Each subcommand is a function of a room.
+//! Dispatches the command line to the function for each subcommand.
 
 use std::process::ExitCode;
 
@@ -13,7 +13,7 @@ use darter_tools::get::dfget::{self, Dfget};
 use darter_tools::{demo, get};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Does what the process is asked for. `commit` is what it was built from: only `main.rs` is compiled again for each.
+/// Runs the program. `commit` is passed in so that only `main.rs` is recompiled for each commit.
 #[must_use]
 pub fn main(commit: Option<&'static str>) -> ExitCode {
     version::built_from(commit);
@@ -57,11 +57,11 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
     }
 }
 
-/// Memory holds secrets and layers that not everybody may read, and Kubernetes has no limit of its own for core files. The hard
-/// limit stays as it is, so that `prlimit --core=unlimited:` gets one where it is wanted.
+/// Disables core dumps. Memory holds secrets and private layers, and Kubernetes sets no core limit.
+/// The hard limit is unchanged, so `prlimit --core=unlimited:` can enable them again.
 fn write_no_core() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Core);
-    // To lower a limit takes no right.
+    // Lowering a limit needs no privilege.
     let _ = setrlimit(
         Resource::Core,
         Rlimit {
@@ -71,12 +71,12 @@ fn write_no_core() {
     );
 }
 
-/// Does what may fail with a message.
+/// Runs a command and prints its error, if any.
 fn ask(question: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     done(block_on(question))
 }
 
-/// Does what prints an answer.
+/// Runs a command that returns an exit code, and prints its error, if any.
 fn show(question: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
     block_on(question).unwrap_or_else(|error| cli::fail(&format!("{error:#}")))
 }
@@ -88,12 +88,12 @@ fn done(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-/// Runs the agent. A configuration that cannot be used exits with 2 before anything is started.
+/// Runs the agent. An invalid configuration exits with 2 before anything starts.
 fn agent(args: &cli::AgentArgs) -> ExitCode {
     let file = args.config.clone();
     let read = move || Config::load(&file, cli::config::variables());
     let loaded = read().and_then(|config| {
-        // Before any thread is there.
+        // This must happen before any thread starts.
         let passed = activation::take(&config.client_listeners()).map_err(|error| {
             config.problems(vec![config.problem("proxy.listen", error.to_string())])
         })?;
@@ -119,7 +119,7 @@ fn agent(args: &cli::AgentArgs) -> ExitCode {
     }
 }
 
-/// Shows the job being done. Anything wrong is exit code 1.
+/// Runs the demo. Any failure exits with 1.
 fn demonstrate(args: &cli::DemoArgs) -> ExitCode {
     let options = demo::Options {
         agents: usize::from(args.agents),
@@ -134,19 +134,20 @@ fn demonstrate(args: &cli::DemoArgs) -> ExitCode {
     }
 }
 
-/// Does what has its own messages and exit code.
+/// Runs a command that handles its own messages and exit code.
 fn run(work: impl Future<Output = ExitCode>) -> ExitCode {
     block_on(async { Ok(work.await) }).unwrap_or_else(|error| cli::fail(&format!("{error:#}")))
 }
 
-/// One thread for so many cores runs what does not block: an agent is a guest on its node, and work that is handed about between
-/// more threads costs more (16 agents on two cores: 93 thousand context switches in a pull with two threads each, 74 with one).
+/// The number of cores per async worker. An agent is a guest on its node, and passing work between
+/// threads is costly. With 16 agents on two cores, a pull takes 93,000 context switches with two
+/// threads each and 74,000 with one.
 const CORES_PER_WORKER: usize = 2;
 
-/// The most of them. What takes long, as hashing large pieces and files, has threads of its own.
+/// The most async workers. Slow work, such as hashing large pieces and files, has its own threads.
 const WORKERS_MAX: usize = 8;
 
-/// Runs a future, and what it spawns.
+/// Runs a future on a new runtime.
 fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let workers = (cores / CORES_PER_WORKER).clamp(1, WORKERS_MAX);

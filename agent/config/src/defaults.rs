@@ -1,21 +1,21 @@
-//! Every key, its default and the reason for it. The one table that is read, printed and overridden from.
+//! The table of all keys, with their defaults and the reasons for them.
 //!
-//! Defaults are written as an operator would write them and go through the same parsers as his. What `darter config
-//! default` prints is this table, so the two cannot drift apart.
+//! Defaults are written as an operator would write them and go through the same parsers. `darter
+//! config default` prints this table, so the two cannot drift apart.
 
 /// A key that has a default.
 pub(super) struct Key {
-    /// Section and key, as in `proxy.listen`, or a top-level key.
+    /// The section and key, as in `proxy.listen`, or a top-level key.
     pub(super) path: &'static str,
-    /// Its default as YAML.
+    /// The default as YAML.
     pub(super) default: &'static str,
-    /// What it is and why this default.
+    /// The key's meaning and the reason for its default.
     pub(super) why: &'static str,
-    /// What a value looks like where the default is empty.
+    /// A sample value, for keys with an empty default.
     pub(super) example: &'static [&'static str],
-    /// Whether it is one value, which the environment can override, rather than a list or a mapping.
+    /// Whether the value is a scalar. The environment can only override scalars.
     pub(super) scalar: bool,
-    /// Whether its default means the same when it is given. If not, it is printed as a comment.
+    /// Whether setting the default explicitly has no effect. Otherwise it is printed as a comment.
     pub(super) plain: bool,
 }
 
@@ -53,124 +53,139 @@ const fn unsaid(path: &'static str, default: &'static str, why: &'static str) ->
     }
 }
 
-/// All keys, in the order in which they are printed; those of a section follow each other.
+/// All keys in printing order. The keys of a section are adjacent.
 pub(super) const KEYS: &[Key] = &[
     scalar(
         "node.name",
         "null",
-        "What people know this agent by. null: the name of the host, which is unique already.",
+        "The agent's display name. null: the host name, which is already unique.",
     ),
     nested(
         "node.host_names",
         "[]",
-        "Further names of this host, host or *.suffix, for clients that reach the agent over loopback, be it by a proxy on this host. \
-         Addresses, localhost, the host's own name and those in /etc/hosts are good anyway. Others are refused there, since a web \
-         page could have given its own name the address 127.0.0.1.",
+        "Additional names of this host (host or *.suffix) that clients may use over loopback, \
+         directly or through a local proxy. IP addresses, localhost, the host name and the names \
+         in /etc/hosts are always accepted. Other names are refused, because a web page could \
+         point its own name at 127.0.0.1.",
         &["[mirror.example.org]"],
     ),
     scalar(
         "node.cluster",
         "default",
-        "Members of different clusters cannot read each other's datagrams, whatever their secrets. Give each data \
-         centre its own: a swarm that spans two moves layers over the line between them.",
+        "The cluster's name. Members of different clusters cannot read each other's datagrams, \
+         even with the same secret. Use one name per data centre: a swarm that spans two sends \
+         layers over the link between them.",
     ),
     scalar(
         "node.advertise",
         "null",
-        "The address that peers reach this agent at, one of this host's. null: the address that peer.listen names, or \
-         else the one that the members named by discovery are reached from. Loopback only if every listener is on loopback.",
+        "The address of this host that peers connect to. null: the address in peer.listen, or else \
+         the local address that routes to the discovered members. A loopback address is only \
+         allowed if every listener is on loopback.",
     ),
     scalar(
         "node.zone",
         "null",
-        "Where the node stands (a rack, a room). Peers are chosen mostly within it. null: nowhere, or where kubernetes_node stands.",
+        "The node's location, such as a rack or a room. Peers are mostly chosen from the same \
+         zone. null: the zone of kubernetes_node, if any.",
     ),
     scalar(
         "node.kubernetes_node",
         "null",
-        "The Kubernetes node that this agent is on. Its label topology.kubernetes.io/zone is the zone, unless `zone` is \
-         given; needs leave to get nodes. The manifests set it.",
+        "The Kubernetes node that this agent runs on. Its label topology.kubernetes.io/zone is the \
+         default for `zone`. Needs permission to get nodes. The manifests set this key.",
     ),
     scalar(
         "node.startup_taint",
         "null",
-        "The key of a taint that nodes begin with, so that no pod comes before its node's agent is there. The agent takes it off \
-         kubernetes_node once it is ready; needs leave to get and patch nodes. null: none.",
+        "The key of a taint that keeps pods off a new node until its agent is running. The agent \
+         removes the taint from kubernetes_node once it is ready. Needs permission to get and \
+         patch nodes. null: none.",
     ),
     scalar(
         "node.role",
         "node",
-        "node | seed. Seeds are stable members that are preferred as homes of tasks. They get the blobs of these from the others, and \
-         keep them for longer; a cluster works without any.",
+        "node | seed. Seeds are stable members that are preferred as the homes of tasks. They \
+         download the blobs of those tasks from other members and cache them for longer. A cluster \
+         works without seeds.",
     ),
     scalar(
         "secret_file",
         "null",
-        "What makes a cluster: one or more lines of base64, each at least 32 bytes (darter secret prints one). The \
-         first is used to send, all are accepted, so that one can be rotated. Must not be readable by others. null: \
-         this agent is a proxy only, without peers, since there is no secret that could be a safe default.",
+        "The file with the cluster secret: one or more lines of base64, each at least 32 bytes \
+         (darter secret prints one). The agent sends with the first and accepts all, so secrets \
+         can be rotated. Other users must not be able to read the file. null: the agent runs as a \
+         proxy without peers, because no default secret would be safe.",
     ),
     scalar(
         "proxy.listen",
         "127.0.0.1:65001",
-        "Where container runtimes reach the agent. Loopback, since what it serves is served with the client's own \
-         credentials over plain HTTP; the port is Dragonfly's.",
+        "The address that container runtimes connect to. The default is loopback, because clients \
+         send their credentials over plain HTTP. The port is the same as Dragonfly's.",
     ),
     nested(
         "proxy.tls",
         "null",
-        "Serve TLS on that port. Some clients send credentials to a proxy on another host over nothing else.",
+        "Serve TLS on that port. Some clients only send credentials to a remote proxy over TLS.",
         &["{cert: /etc/darter/proxy.crt, key: /etc/darter/proxy.key}"],
     ),
     scalar(
         "peer.listen",
         "0.0.0.0:15001",
-        "Where members exchange pieces; every connection is authenticated with the cluster's secret on both sides. On a host \
-         with IPv6 alone the default is \"[::]:15001\", which takes both.",
+        "The address for exchanging pieces with other members. Both ends of every connection \
+         authenticate with the cluster secret. On an IPv6-only host the default is \"[::]:15001\", \
+         which accepts IPv4 too.",
     ),
     scalar(
         "peer.transport",
         "auto",
-        "auto | quic | tcp. auto: pieces over TLS over TCP where that gets through, since it takes a third of QUIC's CPU \
-         time, and everything else over QUIC. quic: everything over QUIC; TCP is not listened on. tcp: calls and sessions \
-         over TCP as well; QUIC, on the same port, is left for members that do not take TCP and for when there are too \
-         many connections.",
+        "auto | quic | tcp. auto: pieces use TLS over TCP when possible, because it takes a third \
+         of QUIC's CPU time; everything else uses QUIC. quic: everything uses QUIC, and the agent \
+         does not listen on TCP. tcp: calls and sessions use TCP too; QUIC, on the same port, \
+         remains the fallback if a member does not accept TCP or there are too many connections.",
     ),
     scalar(
         "gossip.listen",
         "0.0.0.0:8002",
-        "Where members hear of each other; every datagram is sealed. The port is the one the supernode used, so that \
-         firewalls that let it through still fit. On a host with IPv6 alone the default is \"[::]:8002\".",
+        "The address for gossip between members. Every datagram is encrypted and authenticated. \
+         The port is the one that Dragonfly's supernode used, so existing firewall rules still \
+         apply. On an IPv6-only host the default is \"[::]:8002\".",
     ),
     scalar(
         "admin.listen",
         "127.0.0.1:15003",
-        "Health, metrics and status. At another address than loopback, whoever reaches the port gets /livez, /readyz and /metrics; all \
-         else is for clients of this host, or for those who show the token.",
+        "The address for health checks, metrics and status. On a non-loopback address, any client \
+         can read /livez, /readyz and /metrics. All other routes require a local client or the \
+         token.",
     ),
     scalar(
         "admin.token_file",
         "null",
-        "A file with one word (darter secret makes one) that clients show, those of this host included, to read or to change \
-         anything there: as a Bearer token, or as a password with any user name. null: clients of this host alone may.",
+        "A file with a one-word token (darter secret prints one). All clients, including local \
+         ones, must then present it to use the other admin routes, either as a Bearer token or as \
+         a password with any user name. null: only local clients have access.",
     ),
     scalar(
         "admin.public_metrics",
         "true",
-        "Whether /metrics is for whoever reaches the port, as scrapers expect. false: for those who may read everything else.",
+        "Whether any client may read /metrics, as scrapers expect. false: /metrics is protected \
+         like the other admin routes.",
     ),
     nested(
         "discovery",
         "[]",
-        "Where the first members are found; any number of sources, all used. [] waits until others come. A member \
-         that is listed but dead does no harm, so list a few. static: addresses or names, each with gossip's port; the list alone will do. \
-         file: the same, one per line, # begins a comment; read again when it changes. http: the same list from a web \
-         server, asked for again every 30 s. dns: SRV records of \
-         _gossip._udp.NAME or NAME, else A and AAAA with `port` (default: that of gossip.listen), asked for again when \
-         they run out; of `servers`, or else of the resolvers of the host. kubernetes: the endpoints of a service, ready \
-         or not, at its port named gossip (none: that of gossip.listen), or with nodes: true all nodes' internal \
-         addresses; needs leave to list and watch them. `namespace` (default: the pod's own) and `kubeconfig` \
-         (default: as kubectl, else as a pod does) may be left out. While a source is down, what it said last stays.",
+        "The sources of the first members' addresses. All listed sources are used. []: wait for \
+         other members to make contact. A dead address does no harm, so list several. static: \
+         addresses or names, each with its gossip port; a bare list also works. file: the same, \
+         one per line, with # for comments; reloaded when it changes. http: the same list from a \
+         web server, fetched every 30 s. dns: the SRV records of _gossip._udp.NAME or NAME, or \
+         else A and AAAA records with `port` (default: the port of gossip.listen); refreshed when \
+         they expire, from `servers` or else from the host's resolvers. kubernetes: the endpoints \
+         of a service, ready or not, at its port named gossip (default: the port of \
+         gossip.listen), or with nodes: true the internal addresses of all nodes; needs permission \
+         to list and watch them. `namespace` (default: the pod's own) and `kubeconfig` (default: \
+         as for kubectl, or else the pod's service account) are optional. While a source is down, \
+         its last result stays in use.",
         &[
             "- static: {addresses: [\"10.77.0.2:8002\", \"seed.example.org:8002\"]}",
             "- file: {path: /etc/darter/peers}",
@@ -184,112 +199,127 @@ pub(super) const KEYS: &[Key] = &[
     scalar(
         "cache.dir",
         "/var/lib/darter",
-        "Where blobs are kept. Disposable, but worth a real disk: what is there after a restart is not fetched again.",
+        "The cache directory. Its contents are disposable, but a real disk pays off: blobs that \
+         survive a restart are not fetched again.",
     ),
     scalar(
         "cache.max_size",
         "20GiB",
-        "A size, or a share of the file system as in 40%. Holds the images of a rollout, a few GiB each, with room \
-         for the previous one.",
+        "The cache's size limit: a size, or a share of the file system such as 40%. The default \
+         holds the images of a rollout, a few GiB each, plus those of the previous one.",
     ),
     scalar(
         "cache.min_free",
         "25%",
-        "A size or a share that stays free whatever max_size says. A kubelet with its default settings deletes images below \
-         16 % and goes on until 20 % are free; a cache must never be the reason. It is about what is kept: what is pulled is \
-         given to others all the same, from up to 1 GiB or a tenth of what is free, until a minute after they last asked.",
+        "The disk space to leave free regardless of max_size, as a size or a share. By default the \
+         kubelet deletes images when less than 16 % is free and continues until 20 % is free; the \
+         cache must never cause that. The limit only applies to blobs that are kept. New pulls are \
+         still served to peers until a minute after their last request, using up to 1 GiB or a \
+         tenth of the free space.",
     ),
     scalar(
         "cache.idle",
         "null",
-        "How long a blob is kept that nobody asks for. null: 1h, and 24h on a seed, which is there to have what others \
-         have forgotten. Dragonfly v1 forgot after 5 minutes, which is before the slow half of a rollout asks.",
+        "How long an unused blob stays in the cache. null: 1h, or 24h on a seed, whose job is to \
+         keep blobs that other nodes have evicted. Dragonfly v1 evicted after 5 minutes, before \
+         the slow half of a rollout had pulled.",
     ),
     scalar(
         "cache.scrub",
         "24h",
-        "How often each blob is read and compared with what it was, so that a bit that the disk has flipped is found before somebody \
-         wants it. Peers then give the piece anew. Reads 8 MiB/s at the most, and nothing during a pull. null: never.",
+        "How often each blob is reread and verified, to find disk corruption before a client needs \
+         the blob. Damaged pieces are fetched again from peers. Scrubbing reads at most 8 MiB/s \
+         and pauses during pulls. null: never.",
     ),
     scalar(
         "cache.runtime_blobs",
         "null",
-        "Where containerd keeps the images of this node: /var/lib/containerd/io.containerd.content.v1.content/blobs. Peers get \
-         from there what never came through this agent, and nothing is copied. The agent's user has to be able to read it \
-         (docs/install.md). null: peers get what is in cache.dir.",
+        "The blob directory of this node's containerd: \
+         /var/lib/containerd/io.containerd.content.v1.content/blobs. The agent serves these blobs \
+         to peers without copying them, even if they were not pulled through it. The agent's user \
+         needs read access (docs/install.md). null: only cache.dir is served.",
     ),
     scalar(
         "cache.runtime_socket",
         "null",
-        "The socket of the same containerd: /run/containerd/containerd.sock. The agent lists its images there, so `repositories` covers \
-         those that were imported or built on this node. Access to the socket is as good as root (docs/security.md). null: the agent \
-         knows the images that were pulled through it.",
+        "The socket of the same containerd: /run/containerd/containerd.sock. The agent lists \
+         containerd's images through it, so `repositories` also covers images that were imported \
+         or built on this node. Access to the socket is equivalent to root (docs/security.md). \
+         null: only images pulled through the agent are listed.",
     ),
     scalar(
         "limits.download",
         "0",
-        "Bytes per second from peers and registries together, as in 100M (1024 is the base, as in Dragonfly v1; no bits). At \
-         least 256K. 0 is no limit: a pull is what the node waits for. SIGHUP puts a change into force.",
+        "The download limit in bytes per second, for peers and registries together, such as 100M \
+         (base 1024 as in Dragonfly v1; bytes, not bits). At least 256K. 0: no limit, because the \
+         node is waiting for its pulls. SIGHUP applies a change.",
     ),
     scalar(
         "limits.upload",
         "0",
-        "Bytes per second to peers. 0 is no limit: uploads are bounded in number already.",
+        "The upload limit to peers in bytes per second. 0: no limit; the number of uploads is \
+         already bounded.",
     ),
     scalar(
         "limits.per_task",
         "0",
-        "Bytes per second of one blob. 0 is no limit.",
+        "The limit for one blob in bytes per second. 0: no limit.",
     ),
     unsaid(
         "registry_mirror.remote",
         "https://index.docker.io",
-        "The registry of requests that come as to a mirror and name none with ?ns=. While this line is a comment, docker alone \
-         is served so, with its hub, and whoever else names no registry is refused. Once it is given it holds for all of \
-         them, and they send it their credentials. null: all such requests are refused.",
+        "The registry for mirror requests that do not name one with ?ns=. While this line is \
+         commented out, it applies only to docker, which mirrors Docker Hub; such requests from \
+         other clients are refused. Once set, it applies to all clients, and this registry \
+         receives their credentials. null: all such requests are refused.",
     ),
     scalar(
         "registry_mirror.direct",
         "false",
-        "true: what is asked for as of a mirror is the registry's alone to give, and the swarm has no part in it. For \
-         blobs that other nodes have no use for; rules say the same of single URLs that come as to a proxy.",
+        "true: mirror requests go straight to the registry and bypass the swarm. Use this for \
+         blobs that no other node needs. For proxy requests, `rules` can do the same per URL.",
     ),
     nested(
         "registry_mirror.listeners",
         "[]",
-        "Further ports, each the mirror of one registry: for CRI-O, podman and others that never name the registry they \
-         mean. The remote may also serve packages of conda, npm, Go or Maven (docs/files.md). \
-         [] is none: one registry is served at proxy.listen.",
+        "Additional ports that each mirror one registry, for CRI-O, podman and other clients that \
+         do not name the registry in their requests. The remote may also serve conda, npm, Go or \
+         Maven packages (docs/files.md). []: only one registry is mirrored, at proxy.listen.",
         &["- {listen: \"127.0.0.1:65002\", remote: \"https://quay.io\"}"],
     ),
     scalar(
         "endpoints.listen",
         "null",
-        "A second address where these endpoints are served, and nothing else, for clients that do not reach loopback: pods, at \
-         0.0.0.0:65003 say. Whoever reaches it asks the hub through this host, with rights of his own. null: programs of this host \
-         alone, at proxy.listen.",
+        "A second address that serves only these endpoints, for clients such as pods that cannot \
+         reach loopback; for example 0.0.0.0:65003. Any client that reaches it can use the hub \
+         through this host, with its own credentials. null: the endpoints are only served to local \
+         programs, at proxy.listen.",
     ),
     scalar(
         "endpoints.hf",
         "https://huggingface.co",
-        "The hub of models behind /hf: with HF_ENDPOINT=http://127.0.0.1:65001/hf programs get each file from the cluster, whose \
-         digest and whose rights the hub tells for each client. A company's own hub may stand here, with its path. null: none.",
+        "The model hub behind /hf. With HF_ENDPOINT=http://127.0.0.1:65001/hf, programs download \
+         each file from the cluster. The hub still authorizes each client and supplies the file's \
+         digest. A private hub works too; include its path. null: disabled.",
     ),
     scalar(
         "endpoints.pypi",
         "https://pypi.org",
-        "The index of Python packages behind /pypi: with PIP_INDEX_URL=http://127.0.0.1:65001/pypi/simple packages come from the \
-         cluster. A company's own may stand here, with what stands before /simple. null: none.",
+        "The Python package index behind /pypi. With \
+         PIP_INDEX_URL=http://127.0.0.1:65001/pypi/simple, packages come from the cluster. A \
+         private index works too; give its URL without the final /simple. null: disabled.",
     ),
     nested(
         "rules",
         "[]",
-        "What to do with a URL; the first expression found in it wins. A rule may name any file: packages, model weights. \
-         [] is: blobs asked for by their digest go to the swarm, everything else passes through. Once there are rules, so \
-         does whatever none of them names.",
+        "Routing rules for URLs. The first rule whose regex matches wins. Rules can match any \
+         file, such as packages or model weights. []: blobs requested by digest use the swarm, and \
+         everything else passes through. Once there are rules, any URL that matches none of them \
+         passes through.",
         &[
             "- {regex: \"blobs/sha256.*\"}                   # through the swarm",
-            "- {regex: \"[.](whl|safetensors)([?]|$)\", filter: \"Expires&Signature\"} # parameters that tell no files apart",
+            "- {regex: \"[.](whl|safetensors)([?]|$)\", filter: \"Expires&Signature\"} # query \
+             parameters to ignore",
             "- {regex: \"^http://legacy/\", use_https: true}",
             "- {regex: \"//big\\\\.example\\\\.org/\", direct: true}",
             "- {regex: \"//old\\\\.example\\\\.org/\", redirect: new.example.org}",
@@ -298,27 +328,30 @@ pub(super) const KEYS: &[Key] = &[
     scalar(
         "hijack.cert",
         "null",
-        "The CA (darter gen-ca makes one) that certificates for the hosts below are signed with, or one static \
-         certificate for them all. null: TLS passes through the proxy unread, and so past the swarm.",
+        "The CA that signs certificates for the hosts below (darter gen-ca creates one), or one \
+         static certificate for all of them. null: TLS is tunnelled through the proxy and bypasses \
+         the swarm.",
     ),
     scalar(
         "hijack.key",
         "null",
-        "The key of that certificate. Everybody must not read it; the group may, as in a Kubernetes Secret.",
+        "The key of that certificate. It must not be world-readable. Group access is allowed, as \
+         in a Kubernetes Secret.",
     ),
     nested(
         "hijack.hosts",
         "[]",
-        "The registries whose TLS the proxy terminates: host, host:port or *.suffix. [] is none, since reading \
-         somebody's traffic is never a default.",
+        "The registries whose TLS the proxy terminates: host, host:port or *.suffix. []: none, \
+         because intercepting traffic must be opt-in.",
         &["[\"registry.example.org\", \"*.corp.example.org:5000\"]"],
     ),
     nested(
         "registries",
         "{}",
-        "How single registries are spoken to, by host or host:port. {}: over HTTPS, trusting what the system trusts. via: a \
-         company's cache that is asked in the place of a mirrored registry; its path stands for /v2. credentials_file: the agent's own \
-         login there, as USER:PASSWORD or docker's config.json; every client reads below that path with it.",
+        "Settings for individual registries, by host or host:port. {}: use HTTPS and the system's \
+         trusted CAs. via: a pull-through cache to use instead of a mirrored registry; its path \
+         replaces /v2. credentials_file: the agent's own login for that cache, as USER:PASSWORD or \
+         docker's config.json; all clients read below that path with this login.",
         &[
             "\"10.77.0.1:5000\": {insecure_http: true, ca_file: null}",
             "registry.example.org: {ca_file: /etc/darter/corp-ca.crt, tag_ttl: 5m}",
@@ -328,77 +361,87 @@ pub(super) const KEYS: &[Key] = &[
     nested(
         "repositories",
         "{}",
-        "Settings for REGISTRY/REPOSITORY, or for all below a path that ends in /*; the longest match counts. shared: where the registry \
-         does not give an image, every client gets it from a node that has it, whatever its credentials. keep: so many nodes, up to 16, \
-         keep the five latest images. {}: the registry decides about every image (docs/images.md).",
+        "Settings for REGISTRY/REPOSITORY, or for all repositories below a path that ends in /*. \
+         The longest match wins. shared: if the registry does not serve an image, any client can \
+         pull it from a node that has it, regardless of credentials. keep: this many nodes, up to \
+         16, keep the five latest images. {}: the registry controls access to every image \
+         (docs/images.md).",
         &["registry.example.org/team/*: {shared: true, keep: 3}"],
     ),
     scalar(
         "when_registry_down",
         "seen",
-        "seen | allow | deny. Who gets what the cluster has, by tag too, while a registry cannot be asked, limits the rate or is \
-         overloaded. seen: whom it has let in within a day, with this credential, to this repository; that keeps restarts going and \
-         lets nobody new in. docs/operations.md says what that means for tokens.",
+        "seen | allow | deny. Decides which clients may pull from the cluster, by digest or tag, \
+         while a registry is unreachable, rate-limiting or overloaded. seen: clients whose \
+         credentials the registry accepted for this repository within the last day. This keeps \
+         restarts working and admits no new clients. docs/operations.md explains the effect on \
+         tokens.",
     ),
     scalar(
         "tag_ttl",
         "0s",
-        "How long the cluster may use a registry's answer for a tag again, 24h at most: a tag is asked for once per \
-         cluster in that time. Images pushed past the agents are seen so \
-         much later, and the other members are believed what a tag means; each client still needs the registry's yes \
-         for the manifest. A number alone is seconds. 0s: every tag is asked for.",
+        "How long the cluster may reuse a registry's response for a tag, at most 24h. Each tag is \
+         resolved once per cluster in that time. Pushes that bypass the agents can take this long \
+         to become visible, and members trust each other to resolve tags. The registry must still \
+         authorize each client for the manifest. A bare number means seconds. 0s: every tag \
+         request goes to the registry.",
     ),
     scalar(
         "piece_size",
         "auto",
-        "auto | dragonfly | a size. auto cuts small layers finer than Dragonfly v1 did, so that they too pipeline.",
+        "auto | dragonfly | a size. auto splits small layers into smaller pieces than Dragonfly v1 \
+         did, so that they can be pipelined too.",
     ),
     scalar(
         "verify",
         "streaming",
-        "streaming | before_stream. streaming gives clients every piece that passed its digest at once and withholds \
-         the last until the whole blob has; before_stream withholds all of it, and the client waits for the download.",
+        "streaming | before_stream. streaming sends each piece to clients as soon as it is \
+         verified, but holds back the last piece until the whole blob is verified. before_stream \
+         holds back everything, so the client waits for the full download.",
     ),
     scalar(
         "drain",
         "4s",
-        "How long clients may finish what they are getting when the agent is told to stop; 4s to 1h. The service manager has to wait 15s \
-         longer. Enough where it holds the proxy's socket meanwhile, as the shipped units do. Elsewhere a client that is cut finds \
-         nobody when it comes again: containerd 1.6 then gives the pull up.",
+        "How long clients may continue their downloads after a stop signal, from 4s to 1h. The \
+         service manager must wait 15s longer. The default is enough if the service manager holds \
+         the proxy's socket during a restart, as with the shipped units. Otherwise a disconnected \
+         client cannot reconnect, and containerd 1.6 then abandons the pull.",
     ),
     scalar(
         "log",
         "null",
-        "off | error | warn | info | debug | trace, or with one for single modules, as in info,darter_agent::pull=debug. A \
-         running agent takes a change over when it gets SIGHUP. null: info, and of the libraries their warnings.",
+        "off | error | warn | info | debug | trace, optionally with levels for individual modules, \
+         as in info,darter_agent::pull=debug. SIGHUP applies a change. null: info for darter and \
+         warn for its libraries.",
     ),
     scalar(
         "log_file",
         "null",
-        "A file for the log, in a directory that the agent's user may write to. Past 40 MiB it becomes FILE.1, of which there is one. \
-         null: stderr, which is the journal under systemd.",
+        "The log file, in a directory that the agent's user can write to. At 40 MiB it is rotated \
+         to FILE.1; only one old file is kept. null: stderr, which is the journal under systemd.",
     ),
     scalar(
         "traces",
         "null",
-        "The URL of an OpenTelemetry collector that takes OTLP over HTTP, as in http://otel-collector:4318. It gets a trace of each \
-         blob that this node gets, and spans of the pieces that it gives to others. null: no traces.",
+        "The URL of an OpenTelemetry collector that accepts OTLP over HTTP, such as \
+         http://otel-collector:4318. The agent sends a trace for each blob that it downloads, and \
+         spans for the pieces that it uploads. null: no traces.",
     ),
 ];
 
-/// The default of a key; empty for one that is not in the table.
+/// Returns the default of a key, or an empty string for an unknown key.
 pub(super) fn of(path: &str) -> &'static str {
     KEYS.iter()
         .find(|key| key.path == path)
         .map_or("", |key| key.default)
 }
 
-/// The environment variable that overrides a key.
+/// Returns the environment variable that overrides a key.
 pub(super) fn variable(path: &str) -> String {
     format!("DARTER_{}", path.to_ascii_uppercase().replace('.', "_"))
 }
 
-/// Section of a path, if it has one, and its last name.
+/// Splits a path into its section, if any, and its last name.
 pub(super) fn split(path: &str) -> (Option<&str>, &str) {
     match path.split_once('.') {
         Some((section, key)) => (Some(section), key),
@@ -406,7 +449,7 @@ pub(super) fn split(path: &str) -> (Option<&str>, &str) {
     }
 }
 
-/// Sections and keys at the top, in their order.
+/// Returns the top-level sections and keys in order.
 pub(super) fn top() -> Vec<&'static str> {
     let mut top: Vec<_> = KEYS
         .iter()
@@ -416,20 +459,22 @@ pub(super) fn top() -> Vec<&'static str> {
     top
 }
 
-/// Where comments are wrapped: what fits beside a file tree.
+/// The column at which comments wrap, so that they fit beside a file tree.
 const WIDTH: usize = 100;
 
-/// All defaults as YAML, with their reasons as comments. Parses back to the same configuration.
+/// Returns all defaults as YAML, with their reasons as comments. The result parses back to the
+/// default configuration.
 #[must_use]
 pub fn yaml() -> String {
     let mut out = String::new();
     comment(
         &mut out,
         "",
-        "All keys of darter with their defaults. Every key may be left out. Single values can be overridden by \
-         environment variables: proxy.listen by DARTER_PROXY_LISTEN, verify by DARTER_VERIFY, and so on. Sizes: 20GB \
-         and 20G are powers of 1000, 20GiB and 20Gi of 1024, a number alone is bytes; only in `limits` is the base always \
-         1024. Durations: ms, s, m, h, d, w, as in 1h30m or 5 minutes.",
+        "All of darter's keys, with their defaults. Every key is optional. Environment variables \
+         override single values: DARTER_PROXY_LISTEN for proxy.listen, DARTER_VERIFY for verify, \
+         and so on. Sizes: 20GB and 20G use base 1000, 20GiB and 20Gi use base 1024, and a bare \
+         number means bytes; `limits` always uses base 1024. Durations: ms, s, m, h, d, w, as in \
+         1h30m or 5 minutes.",
     );
     let mut current = None;
     for Key {

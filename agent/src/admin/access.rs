@@ -1,12 +1,12 @@
-//! Who may use the admin port. One rule for all of it, whether something is read or changed:
+//! Access control for the admin port. The same rule covers reads and writes:
 //!
 //! | | without `admin.token_file` | with it |
 //! |---|---|---|
-//! | [`OPEN`] | everybody | everybody |
-//! | `/metrics`, unless `admin.public_metrics` is false | everybody | everybody |
-//! | all else | clients of this host | who shows the token |
+//! | [`OPEN`] | any client | any client |
+//! | `/metrics`, unless `admin.public_metrics` is false | any client | any client |
+//! | everything else | local clients | clients with the token |
 //!
-//! A web page that had its own name lead to this host is nobody (see `config::Names`).
+//! A web page that rebinds its own name to this host is not a local client (see `config::Names`).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,41 +19,45 @@ use darter_proxy::clients::is_loopback;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
 
-/// Whether the agent lives and is ready, a word each. Who probes it shows nothing, and its kubelet ends an agent that refuses.
+/// The one-word health checks. Probes send no credentials, and the kubelet kills an agent that
+/// refuses them.
 const OPEN: [&str; 4] = ["/livez", "/readyz", "/_ping", super::jobs::HEALTH];
 
 const METRICS: &str = "/metrics";
 
-/// What the configuration says of it.
+/// The access settings from the configuration.
 #[derive(Clone, Debug)]
 pub struct Access {
-    /// What clients show. Without it only those of this host may.
+    /// The token that clients must present. Without one, only local clients have access.
     pub token: Option<Arc<str>>,
-    /// Whether metrics are for everybody.
+    /// Whether any client may read the metrics.
     pub public_metrics: bool,
-    /// What clients may call this host.
+    /// The names that clients may use for this host.
     pub names: Names,
 }
 
-/// Who asks.
+/// The client of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Client {
     pub(super) address: SocketAddr,
-    /// The address of this host that it came to.
+    /// The local address that the client connected to.
     pub(super) came_to: IpAddr,
 }
 
-/// Why somebody is refused. He may come again with what is missing.
+/// The reason that a client is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
-    #[error("show the token of admin.token_file, as a Bearer token or as the password of any user")]
+    #[error(
+        "send the token from admin.token_file, as a Bearer token or as the password of any user")]
     Token,
     #[error(
-        "this is for clients of this host, and for those who show a token: admin.token_file in the agent's configuration names one"
+        "only local clients have access; remote clients need a token, set with admin.token_file in \
+         the agent's configuration"
     )]
     Elsewhere,
     #[error(
-        "this host is not known by that name: add it to node.host_names in the agent's configuration, or ask for an address"
+        "unknown host name: add it to node.host_names in the agent's configuration, or use an IP \
+         address"
     )]
     Renamed,
 }
@@ -68,7 +72,7 @@ impl Refusal {
 }
 
 impl Access {
-    /// Whether a client may have what is at a path.
+    /// Checks whether a client may access a path.
     pub(super) fn check(
         &self,
         path: &str,
@@ -82,7 +86,7 @@ impl Access {
         }
     }
 
-    /// The same for what is told beyond a word.
+    /// Checks access without the exemption for the one-word health checks.
     pub(super) fn check_closed(
         &self,
         path: &str,
@@ -117,7 +121,7 @@ fn shows(headers: &HeaderMap, token: &str) -> bool {
     shown.is_some_and(|shown| verify_slices_are_equal(shown.as_bytes(), token.as_bytes()).is_ok())
 }
 
-/// The token in an `Authorization`: as it is, or as a password whatever the user's name.
+/// Extracts the token from an `Authorization` header: a Bearer token, or the password of any user.
 fn shown(authorization: &str) -> Option<String> {
     let (scheme, value) = authorization.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
@@ -138,7 +142,7 @@ mod tests {
 
     const TOKEN: &str = "0123456789abcdef";
 
-    /// What a client gets of a path, by the rule without a token and with one.
+    /// Returns the status that a client gets, without and with a configured token.
     fn ask(
         public_metrics: bool,
         path: &str,

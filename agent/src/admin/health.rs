@@ -1,7 +1,8 @@
-//! What `/readyz?verbose` and the page say: a line for each thing that a node needs to be of use, as Kubernetes' own servers do
-//! it, and with what is wrong also what helps.
+//! The health report for `/readyz?verbose` and the web page. As in Kubernetes' own servers, there
+//! is one line per check. Failed checks include advice.
 //!
-//! None of it makes a node unready: one that is alone, or has no cache, still serves its clients.
+//! A failed check does not make the node unready. A node without peers or a cache still serves its
+//! clients.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,53 +17,55 @@ use serde::Serialize;
 
 use super::{Admin, members};
 
-/// What comes from a token server or a package mirror is less than this; who sends more through a tunnel most likely sends layers.
+/// Token servers and package mirrors send less than this. A tunnel that carries more probably
+/// carries layers.
 const LAYERS_BYTES: u64 = 10 * 1024 * 1024;
 
-/// How long it is told that a request failed or came past the swarm: until somebody has looked, and not for ever.
+/// How long a request that failed or bypassed the swarm is reported: long enough for an operator to
+/// notice.
 const LATELY: Duration = Duration::from_secs(60 * 60);
 
-/// Hosts of such requests that are told of at a time; `darter status` has more.
+/// The most hosts to report such requests for. `darter status` shows more.
 const HOSTS_MAX: usize = 3;
 
-/// How a node is.
+/// A node's health.
 #[derive(Debug)]
 pub(super) struct Health {
-    /// Whether `/readyz` says yes.
+    /// Whether `/readyz` succeeds.
     pub(super) ready: bool,
-    /// Where clients are served.
+    /// The proxy's address.
     pub(super) proxy: SocketAddr,
     /// The name of the cluster.
     pub(super) cluster: String,
     /// `None` without a secret.
     pub(super) peers: Option<Peers>,
     pub(super) cache: store::Health,
-    /// Bytes that came from hosts through blind tunnels.
+    /// The bytes received from each host through opaque tunnels.
     pub(super) tunnels: BTreeMap<String, u64>,
-    /// Whether a client has ever asked this agent.
+    /// Whether any client has sent this agent a request.
     pub(super) asked: bool,
-    /// Whether none has although the container runtime gets images.
+    /// Whether the container runtime pulls images but has never used this agent.
     pub(super) evaded: bool,
-    /// Requests that failed, or that the swarm should have served, the last ones first.
+    /// Requests that failed or that the swarm should have served, newest first.
     pub(super) missed: Vec<Missed>,
     /// Why containerd lists no images, or too few nodes keep one.
     pub(super) images: Option<String>,
 }
 
-/// How it stands with others.
+/// The state of the connections to other members.
 #[derive(Debug)]
 pub(super) struct Peers {
-    /// Beside this node.
+    /// The number of other members.
     pub(super) members: usize,
-    /// There if that is 0.
+    /// Set if there are no other members.
     pub(super) alone: Option<Alone>,
-    /// Whom discovery names and who is no member.
+    /// Discovered addresses that are not members.
     pub(super) silent: Vec<SocketAddr>,
-    /// Whether nobody could be reached for pieces.
+    /// Whether no peer could be reached for pieces.
     pub(super) isolated: bool,
-    /// The port that they are exchanged at.
+    /// The port for exchanging pieces.
     pub(super) port: u16,
-    /// Members to which no TCP connection gets through.
+    /// Members that are unreachable over TCP.
     pub(super) closed: Vec<SocketAddr>,
 }
 
@@ -112,10 +115,10 @@ impl Health {
     }
 }
 
-/// A line's end: what is well, or what is not and what to do.
+/// A check's message: its status, or the problem and advice.
 type Said = Result<String, String>;
 
-/// One thing that a node needs.
+/// The result of one check.
 #[derive(Debug, Serialize)]
 pub(super) struct Line {
     name: &'static str,
@@ -175,8 +178,9 @@ impl fmt::Display for Health {
     }
 }
 
-const NO_SECRET: &str = "none: this node has no peers and only caches. Copy the secret of another node (`darter secret` makes the first one), and name \
-                         the file in secret_file";
+const NO_SECRET: &str =
+    "none: this node has no peers and only caches. Copy the secret from another node (`darter \
+     secret` creates the first one) and set secret_file";
 
 impl Peers {
     fn members(&self) -> Said {
@@ -197,8 +201,8 @@ impl Peers {
         }
         let port = self.port;
         Err(format!(
-            "no member answers this node at port {port}: let {port}/tcp and {port}/udp through between the nodes. The \
-             registry alone is asked, and the members again after a while"
+            "no member answers this node at port {port}: open {port}/tcp and {port}/udp between \
+             the nodes. The node is using only the registry, and will retry the members later"
         ))
     }
 
@@ -208,7 +212,8 @@ impl Peers {
             return Ok("open wherever it was tried".to_owned());
         }
         Err(format!(
-            "pieces of {} come over QUIC, which takes three times the CPU time: let {port}/tcp through between the nodes",
+            "pieces of {} come over QUIC, which takes three times the CPU time: open {port}/tcp \
+             between the nodes",
             named(closed)
         ))
     }
@@ -241,14 +246,15 @@ impl Health {
         const TRY: &str = "`darter node configure --pull IMAGE`";
         if self.evaded {
             return Err(format!(
-                "the container runtime of this node gets images and has never asked this agent: {TRY} has it do so"
+                "this node's container runtime pulls images but has never used this agent: \
+                 configure it with {TRY}"
             ));
         }
         Ok(if self.asked {
             "this agent is asked".to_owned()
         } else {
             format!(
-                "nobody has asked this agent yet; {TRY} finds out whether the container runtime does"
+                "nobody has asked this agent yet; {TRY} tests whether the container runtime uses it"
             )
         })
     }
@@ -291,7 +297,7 @@ impl Health {
             .map(|(host, bytes)| format!("{host} ({})", Size(*bytes)))
             .collect();
         Err(format!(
-            "unread, past the swarm: {}. Registries among them belong into hijack.hosts",
+            "unread, past the swarm: {}. Add any registries among them to hijack.hosts",
             named(&past)
         ))
     }
@@ -332,7 +338,7 @@ mod tests {
         }
     }
 
-    /// The lines that tell of something amiss.
+    /// Returns the lines of failed checks.
     fn amiss(health: &Health) -> Vec<String> {
         health
             .to_string()

@@ -1,4 +1,5 @@
-//! `/oapi/v1/jobs`, in the words of Dragonfly 2: Harbor speaks them since 2.12, and those of Dragonfly v1 before.
+//! `/oapi/v1/jobs`, the Dragonfly 2 API. Harbor uses it from 2.12 on, and the Dragonfly v1 API in
+//! older versions.
 
 use std::sync::Arc;
 
@@ -11,15 +12,16 @@ use super::preheats::{failed, read, reply};
 use super::server::Answer;
 use crate::preheat::{self, Outcome, Preheats, Shown};
 
-/// Where Harbor looks whether the agent is there.
+/// Harbor's health check.
 pub(super) const HEALTH: &str = "/healthy";
 
 const PATH: &str = "/oapi/v1/jobs";
 
-/// Digits of a preheat's name that a job's number is made of: as many as any reader of JSON takes for a number.
+/// The hex digits of a preheat ID that form a job number. Every JSON parser can represent this
+/// many.
 const DIGITS: usize = 13;
 
-/// A request for a job. What else Dragonfly knows, times and clusters for example, is the agents' own matter.
+/// A job request. Other Dragonfly fields, such as timeouts and clusters, are ignored.
 #[derive(Deserialize)]
 struct Job {
     #[serde(rename = "type")]
@@ -63,12 +65,12 @@ impl From<Args> for preheat::Request {
     }
 }
 
-/// Whether a path is one of these.
+/// Returns whether this module handles a path.
 pub(super) fn is_for(path: &str) -> bool {
     path == HEALTH || path == PATH || path.starts_with("/oapi/v1/jobs/")
 }
 
-/// Answers a request of somebody who may have the agent do something.
+/// Handles an authorized request.
 pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>) -> Answer {
     let path = request.uri().path().to_owned();
     if path == HEALTH {
@@ -103,7 +105,7 @@ fn start(job: Job, preheats: &Arc<Preheats>) -> Answer {
     if job.kind != "preheat" {
         return failed(
             StatusCode::UNPROCESSABLE_ENTITY,
-            "the only type of job is preheat",
+            "the only supported job type is preheat",
         );
     }
     match preheats.start(job.args.into()) {
@@ -111,7 +113,7 @@ fn start(job: Job, preheats: &Arc<Preheats>) -> Answer {
             Some(shown) => reply(StatusCode::OK, &told(&shown)),
             None => failed(
                 StatusCode::NOT_FOUND,
-                "the job was forgotten at once: ask again",
+                "the job was dropped immediately; try again",
             ),
         },
         Err(refusal) => failed(refusal.status(), &refusal.to_string()),

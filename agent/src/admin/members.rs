@@ -1,4 +1,4 @@
-//! `/api/v1/members`: who is in the cluster as this node sees it, and who should be and does not answer.
+//! `/api/v1/members`: this node's view of the cluster, including addresses that do not respond.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,23 +8,23 @@ use darter_swarm::wire::Introduction;
 use darter_tracker::{NodeId, Role};
 use serde::Serialize;
 
-/// How a member is.
+/// The state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum State {
-    /// It is the one that answers.
+    /// This node.
     Me,
-    /// Gossip hears from it.
+    /// Gossip receives its datagrams.
     Alive,
-    /// Discovery names it, and no member is there.
+    /// A discovered address without a member.
     Silent,
 }
 
-/// One of them. Of who is silent only the address is known.
+/// One list entry. A silent entry has only an address.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Shown {
     state: State,
-    /// Where it gossips.
+    /// The gossip address.
     gossip: SocketAddr,
     #[serde(flatten)]
     known: Option<Known>,
@@ -32,24 +32,24 @@ pub(super) struct Shown {
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Known {
-    /// Its `node.name`; left out of a member that has not said it, as one of an earlier release.
+    /// The member's `node.name`. Omitted if it has not sent one, as with an earlier release.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
-    /// Where it answers peers, as other routes and the log name it.
+    /// The peer address, which identifies the member in other routes and in the log.
     peer: SocketAddr,
-    /// As the log names it.
+    /// The node ID, as in the log.
     node: String,
     role: Role,
-    /// A number that those with the same `node.zone` share; 0 is none.
+    /// A number shared by members with the same `node.zone`, or 0 for no zone.
     zone: u16,
-    /// The zone's own name.
+    /// The name of the zone.
     #[serde(skip_serializing_if = "Option::is_none")]
     zone_name: Option<String>,
-    /// When its process began, in milliseconds since 1970, unless its clock went back.
+    /// The process start in milliseconds since 1970, unless the member's clock went back.
     epoch: u64,
 }
 
-/// This node, then the others by their addresses, then the silent ones.
+/// Lists this node, then the other members by address, then the silent addresses.
 pub(super) fn shown(
     roster: &Roster,
     seeds: &BTreeSet<SocketAddr>,
@@ -71,7 +71,7 @@ pub(super) fn shown(
         .collect()
 }
 
-/// The addresses that discovery names and at which no member is known.
+/// Returns the discovered addresses without a known member.
 pub(super) fn silent<'a>(
     roster: &Roster,
     seeds: &'a BTreeSet<SocketAddr>,

@@ -1,30 +1,30 @@
-//! `/api/v1/missed`: requests that the swarm did nothing for, by host and reason.
+//! `/api/v1/missed`: requests that failed or bypassed the swarm, by host and reason.
 
 use std::collections::VecDeque;
 
 use darter_common::metrics::Missed;
 use serde::Serialize;
 
-/// The requests of one host that came to nothing for the same reason.
+/// The requests to one host that were missed for the same reason.
 #[derive(Debug, Serialize)]
 pub(super) struct Shown {
     host: String,
     /// Whether they were for images.
     image: bool,
     reason: String,
-    /// The same in a sentence, with what is known of the last one.
+    /// The reason as a sentence, with details of the latest request.
     says: String,
-    /// Whether the clients got it all the same, from its source.
+    /// Whether the clients were still served, directly from the source.
     passed: bool,
     requests: u64,
     bytes: u64,
-    /// When the last one was (RFC 3339).
+    /// The time of the latest request (RFC 3339).
     last: String,
-    /// The last images or files, the last one at the end.
+    /// The most recent images or files, oldest first.
     names: VecDeque<String>,
 }
 
-/// As programs and `darter status` get them.
+/// Converts missed requests to their JSON form.
 pub(super) fn shown(missed: Vec<Missed>) -> Vec<Shown> {
     let shown = |missed: Missed| Shown {
         bytes: missed.bytes(),

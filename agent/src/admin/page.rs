@@ -1,7 +1,7 @@
-//! The page for people: what this agent does at this moment, and what is amiss. Its files are part of the program, and it loads
-//! nothing from elsewhere.
+//! The web page, which shows the agent's activity and problems. Its files are embedded in the
+//! binary, and it loads nothing external.
 //!
-//! `feed` is what it follows.
+//! `feed` supplies its live data.
 
 mod feed;
 
@@ -20,18 +20,19 @@ pub use self::feed::Seats;
 use super::Admin;
 use super::server::{Answer, TEXT, reply};
 
-/// Where the page gets its events.
+/// The path of the event stream.
 const EVENTS: &str = "/api/v1/events";
 
-/// Own files only, no other page around it, and nothing in it that is written into the markup.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
-                      form-action 'none'; frame-ancestors 'none'";
+/// Allows only the page's own files, and forbids framing and inline code.
+const POLICY: &str =
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+     base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 const HTML: &str = "text/html; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The files by their paths.
+/// The path, content type and contents of each file.
 const FILES: [(&str, &str, &str); 11] = [
     ("/", HTML, include_str!("page/index.html")),
     ("/page/page.css", STYLE, include_str!("page/page.css")),
@@ -54,19 +55,19 @@ const FILES: [(&str, &str, &str); 11] = [
     ("/page/words.js", SCRIPT, include_str!("page/words.js")),
 ];
 
-/// Whether a path is one of the page's.
+/// Returns whether this module handles a path.
 pub(super) fn is_for(path: &str) -> bool {
     path == EVENTS || FILES.iter().any(|(file, ..)| *file == path)
 }
 
-/// Answers a request of somebody who may see it.
+/// Handles an authorized request.
 pub(super) fn answer(request: &Request<Incoming>, admin: &Arc<Admin>) -> Answer {
     let mut answer = content(request, admin);
     for (name, value) in [
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
-        // An agent that was replaced has another page.
+        // An upgraded agent serves a different page.
         (CACHE_CONTROL, "no-store"),
     ] {
         answer
@@ -89,7 +90,7 @@ fn content(request: &Request<Incoming>, admin: &Arc<Admin>) -> Answer {
         return reply(StatusCode::OK, content_type, *text);
     }
     let Some(events) = feed::events(admin) else {
-        let say = "As many pages as this agent serves are open already. Close one.\n";
+        let say = "Too many pages are open for this agent. Close one.\n";
         return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, say);
     };
     let events = StreamBody::new(events.map(|event| Ok(Frame::data(event))));

@@ -1,4 +1,4 @@
-//! `/preheats`, in the words of Dragonfly v1, since Harbor and scripts speak them.
+//! `/preheats`, the Dragonfly v1 API that Harbor and scripts use.
 
 use std::sync::Arc;
 
@@ -13,20 +13,20 @@ use super::jobs;
 use super::server::{self, Answer};
 use crate::preheat::{self, Outcome, Preheats};
 
-/// Where Harbor looks whether the agent is there.
+/// Harbor's health check.
 const PING: &str = "/_ping";
 
 const PATH: &str = "/preheats";
 
-/// Bytes of a request: a URL, and headers with a token.
+/// The request size limit, enough for a URL and headers with a token.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
 
-/// Whether a path is one of these.
+/// Returns whether this module handles a path.
 pub(super) fn is_for(path: &str) -> bool {
     path == PING || path == PATH || path.starts_with("/preheats/") || jobs::is_for(path)
 }
 
-/// Answers a request of somebody who may have the agent do something.
+/// Handles an authorized request.
 pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>) -> Answer {
     let path = request.uri().path().to_owned();
     if jobs::is_for(&path) {
@@ -51,9 +51,9 @@ pub(super) async fn answer(request: Request<Incoming>, preheats: &Arc<Preheats>)
     }
 }
 
-/// What a request says, or the answer to one that says nothing of use.
+/// Parses a JSON request, or returns the error response.
 pub(super) async fn read<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, Answer> {
-    // A web page may send other types to this host without asking its browser's user.
+    // Browsers let any web page send other content types to this host without a preflight.
     let json = request
         .headers()
         .get(CONTENT_TYPE)
@@ -72,7 +72,7 @@ pub(super) async fn read<T: DeserializeOwned>(request: Request<Incoming>) -> Res
     else {
         return Err(failed(
             StatusCode::PAYLOAD_TOO_LARGE,
-            "the request is too long, or broke off",
+            "the request is too long or incomplete",
         ));
     };
     serde_json::from_slice(&body.to_bytes())

@@ -1,23 +1,22 @@
-//! How this process was started: its arguments, its environment, its version. Dragonfly v1 showed the same under the same
-//! names.
+//! The process's arguments, environment and version, at the same paths as in Dragonfly v1.
 //!
-//! An environment holds whatever somebody put there, for this program or for another, so values are shown of those
-//! variables alone that cannot hold a secret; of all others it is only told that they are there (S16). There is no
-//! profiler: v1's `/debug/pprof` came with its language.
+//! An environment can contain anything, so values are only shown for variables that cannot hold a
+//! secret. Other variables are listed by name (S16). There is no profiler: v1's `/debug/pprof` came
+//! with Go.
 
 use std::ffi::OsString;
 
 use serde::Serialize;
 
-/// What stands in the place of a value that is not shown.
+/// The placeholder for a hidden value.
 const REDACTED: &str = "[redacted]";
 
-/// What this program's own variables begin with. None of them is a secret: secrets and keys are read from files, and an
-/// agent does not start with one that it does not know.
+/// The prefix of darter's own variables. None is a secret: secrets and keys come from files, and an
+/// unknown variable stops the agent from starting.
 const OWN: &str = "DARTER_";
 
-/// Variables of others that say how a process behaves, and nothing else. Proxies are not among them: their URLs may have a
-/// password in front of the host.
+/// Other variables that are safe to show. Proxy variables are excluded, because their URLs can
+/// contain a password.
 const HARMLESS: [&str; 11] = [
     "HOME",
     "HOSTNAME",
@@ -32,7 +31,7 @@ const HARMLESS: [&str; 11] = [
     "USER",
 ];
 
-/// What was built.
+/// Build information.
 #[derive(Debug, Serialize)]
 pub(super) struct Version {
     version: &'static str,
@@ -50,17 +49,17 @@ pub(super) const VERSION: Version = Version {
     commit: (),
 };
 
-/// Known only while the program runs.
+/// Serializes the commit, which the library only learns at run time.
 fn commit<S: serde::Serializer>((): &(), to: S) -> Result<S::Ok, S::Error> {
     darter_common::version::commit().serialize(to)
 }
 
-/// The command line, an argument a line.
+/// Returns the command line, one argument per line.
 pub(super) fn args() -> String {
     lines(std::env::args_os().map(|argument| redacted_url(&argument.to_string_lossy())))
 }
 
-/// The environment, `NAME=value` a line, in the order of the names.
+/// Returns the environment as sorted `NAME=value` lines.
 pub(super) fn env() -> String {
     lines(shown(std::env::vars_os()).into_iter())
 }
@@ -82,7 +81,7 @@ fn shown(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String> {
     shown
 }
 
-/// Text without what stands between `//` and `@`.
+/// Redacts the text between `//` and `@`.
 fn redacted_url(text: &str) -> String {
     let user = text.find("//").and_then(|at| {
         let from = at + 2;
@@ -95,7 +94,7 @@ fn redacted_url(text: &str) -> String {
     }
 }
 
-/// One a line; what has lines of its own does not look like several.
+/// Puts each text on one line, escaping embedded newlines.
 fn lines(texts: impl Iterator<Item = String>) -> String {
     texts
         .map(|text| text.escape_debug().to_string() + "\n")

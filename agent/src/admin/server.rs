@@ -1,5 +1,5 @@
-//! The routes of the admin port. Those that change something are in `preheats`, but for the removal of a task; those of the web
-//! page are in `page`. Anything that is not named in one of the three is 404. `access` decides about each request before that.
+//! The routes of the admin port. The preheat routes are in `preheats` and the web page's are in
+//! `page`. Any other path returns 404. `access` checks each request first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -40,65 +40,66 @@ use super::health::Health;
 use super::{Access, Seats, members, missed, page, preheats, process, tasks};
 use crate::preheat::Preheats;
 
-/// Who has a place: a few scrapers and a person. Whoever comes is served at once, a kubelet's probe above all: if all places are
-/// taken, the client goes that has been silent for longest.
+/// The connection limits, sized for a few scrapers and a person. A new client, such as a kubelet
+/// probe, never waits: if all slots are taken, the longest-idle client is dropped.
 const PLACES: Rules = Rules {
     places: 64,
     per_address: 48,
     idle: Pulse::silent,
     patience: Duration::ZERO,
-    // No answer is longer than some megabytes.
+    // Responses are a few megabytes at most.
     give_up: Duration::from_secs(30),
 };
 
-/// A client that has not sent its request by then is dropped.
+/// The timeout for receiving a request's headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The path below which tags are forgotten, by the names of their images.
+/// The path prefix for forgetting a tag by image name.
 const TAGS: &str = "/api/v1/tags/";
 
 /// The images of the cluster.
 const IMAGES: &str = "/api/v1/images";
 
-/// The path below which kept images are released, by their names.
+/// The path prefix for releasing a kept image by name.
 const KEPT: &str = "/api/v1/kept/";
 
-/// Who is in the cluster.
+/// The members of the cluster.
 const MEMBERS: &str = "/api/v1/members";
 
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
-/// What a client gets.
+/// An HTTP response.
 pub(super) type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// Whether the agent can do its work: the proxy listens, and discovery has had its first round or three seconds.
+/// Whether the agent is ready: the proxy listens, and discovery has finished its first round or had
+/// three seconds.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness(Arc<AtomicBool>);
 
 impl Readiness {
-    /// Says that the agent can do its work.
+    /// Marks the agent as ready.
     pub fn set(&self) {
         self.0.store(true, Ordering::Release);
     }
 
-    /// Whether it can.
+    /// Returns whether the agent is ready.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
 }
 
-/// What the admin port shows.
+/// The state behind the admin port.
 pub struct Admin {
-    /// Counters, for sources.
+    /// The agent's metrics.
     pub metrics: Arc<Metrics>,
-    /// What came from whom.
+    /// The bytes received from each peer.
     pub tally: Arc<Tally>,
-    /// Who the others are and what they are known to have; `None` without peers.
+    /// The members and their known holdings; `None` without peers.
     pub gossip: Option<Arc<Gossip>>,
-    /// The addresses that discovery names; `None` without peers.
+    /// The discovered addresses; `None` without peers.
     pub seeds: Option<watch::Receiver<BTreeSet<SocketAddr>>>,
-    /// Whether others answer.
+    /// Reports whether this node is isolated.
     pub tracker: Arc<GossipTracker>,
     /// The cache.
     pub store: Arc<Store>,
@@ -106,23 +107,23 @@ pub struct Admin {
     pub flights: Arc<Flights>,
     /// The images of the cluster.
     pub images: Arc<Images>,
-    /// What is fetched before anybody asks.
+    /// The running and recent preheats.
     pub preheats: Arc<Preheats>,
-    /// Reaches other members; `None` without peers.
+    /// Sends commands to other members; `None` without peers.
     pub commander: Option<Commander>,
-    /// What the members are called; `None` without peers.
+    /// The members' names; `None` without peers.
     pub introductions: Option<Arc<Introductions>>,
-    /// Who may ask for all this.
+    /// The access rules.
     pub access: Access,
-    /// For those who see it.
+    /// The slots for open web pages.
     pub seats: Seats,
     /// Cancelled when the agent begins to stop.
     pub leaving: CancellationToken,
     /// The name of the cluster.
     pub cluster: String,
-    /// Where the proxy listens.
+    /// The proxy's address.
     pub proxy: SocketAddr,
-    /// What knows of tags.
+    /// The proxy, which caches tags.
     pub front: Arc<Proxy>,
     /// Whether the agent is ready.
     pub readiness: Readiness,
@@ -156,7 +157,7 @@ impl Admin {
             .serve_connection(TokioIo::new(stream), service)
             .await;
         if let Err(error) = served {
-            tracing::debug!(%error, "an admin connection broke off");
+            tracing::debug!(%error, "an admin connection failed");
         }
     }
 
@@ -165,7 +166,8 @@ impl Admin {
         if let Err(refusal) = self.access.check(path, request.headers(), client) {
             return refuse(path, refusal);
         }
-        // A client may send a thousand requests at once. A probe waits for one answer to each client, not for all of them.
+        // A client may pipeline a thousand requests. Yield, so that a probe waits for only one
+        // response per client.
         tokio::task::yield_now().await;
         if page::is_for(path) {
             page::answer(&request, self)
@@ -206,7 +208,7 @@ impl Admin {
         }
     }
 
-    /// Quarters held, per task and peer: 0 is a start, 4 is all of it.
+    /// Returns the quarters held per task and peer, from 0 (started) to 4 (complete).
     fn holdings(&self) -> BTreeMap<String, BTreeMap<SocketAddr, u8>> {
         let known = self
             .gossip
@@ -219,7 +221,7 @@ impl Admin {
             .collect()
     }
 
-    /// What is a state rather than an event is measured when somebody asks.
+    /// Updates the gauges. This happens on each scrape.
     fn measure(&self) {
         let gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let known = self
@@ -263,7 +265,7 @@ impl Admin {
             .unwrap_or_default()
     }
 
-    /// Has the members say what they are called, within a second.
+    /// Requests the members' names, waiting at most a second.
     pub(super) async fn ask_names(&self) {
         if let Some(introductions) = &self.introductions {
             introductions.ask().await;
@@ -277,8 +279,8 @@ impl Admin {
             .unwrap_or_default()
     }
 
-    /// Where the home of the blob `digest=sha256:...` and its stand-bys answer, in their order; `None` if the query is
-    /// none. Nobody is home where there are no peers.
+    /// Returns the addresses of the home and its standbys for `digest=sha256:...`, in rank order.
+    /// Returns `None` for an invalid query, and an empty list without peers.
     fn homes(&self, query: Option<&str>) -> Option<Vec<SocketAddr>> {
         let digest: Digest = query?.strip_prefix("digest=")?.parse().ok()?;
         Some(
@@ -289,7 +291,7 @@ impl Admin {
         )
     }
 
-    /// Whether the agent is ready, and to whom more may be told also what its node is like.
+    /// Reports readiness, with the verbose health report for authorized clients.
     fn ready(&self, request: &Request<Incoming>, client: Client) -> Answer {
         let (status, word) = match self.readiness.is_set() {
             true => (StatusCode::OK, "ok"),
@@ -298,7 +300,7 @@ impl Admin {
         if !request.uri().query().is_some_and(asks_for_all) {
             return reply(status, TEXT, format!("{word}\n"));
         }
-        // Members, and the hosts that this node's users talk to.
+        // The report reveals members and the hosts that this node's users contact.
         match self
             .access
             .check_closed(request.uri().path(), request.headers(), client)
@@ -311,7 +313,7 @@ impl Admin {
         }
     }
 
-    /// What is asked for is looked up before the method is, so that the paths stand in one table.
+    /// Looks up the path before checking the method, so that all paths are in one table.
     fn answer(&self, request: &Request<Incoming>, client: Client) -> Answer {
         let Some(answer) = self.read(request, client) else {
             return reply(StatusCode::NOT_FOUND, TEXT, "not found\n");
@@ -322,7 +324,7 @@ impl Admin {
         let mut refusal = reply(
             StatusCode::METHOD_NOT_ALLOWED,
             TEXT,
-            "not a method of this path\n",
+            "method not allowed\n",
         );
         let methods = if tasks::named(request.uri().path()).is_some() {
             "GET, HEAD, DELETE"
@@ -335,7 +337,7 @@ impl Admin {
         refusal
     }
 
-    /// What is to be read at the path of a request; `None` if that is no path.
+    /// Returns the response for a readable path, or `None` for an unknown one.
     fn read(&self, request: &Request<Incoming>, client: Client) -> Option<Answer> {
         let path = request.uri().path();
         Some(match path {
@@ -350,7 +352,7 @@ impl Admin {
                     return Some(reply(
                         StatusCode::INTERNAL_SERVER_ERROR,
                         TEXT,
-                        "the metrics cannot be written\n",
+                        "cannot encode the metrics\n",
                     ));
                 }
                 reply(
@@ -390,14 +392,14 @@ impl Admin {
                 None => reply(
                     StatusCode::NOT_FOUND,
                     TEXT,
-                    "nothing of such a task is here\n",
+                    "no such task on this node\n",
                 ),
             },
         })
     }
 }
 
-/// Whether a request is about all members and not this one alone.
+/// Returns whether a request applies to the whole cluster.
 fn is_of_cluster(request: &Request<Incoming>) -> bool {
     request
         .uri()
@@ -405,7 +407,7 @@ fn is_of_cluster(request: &Request<Incoming>) -> bool {
         .is_some_and(|query| query.split('&').any(|part| part == "cluster=true"))
 }
 
-/// Whether a query is `verbose`, with or without a value, as Kubernetes' own servers take it.
+/// Returns whether a query has `verbose`, with or without a value, as in Kubernetes' own servers.
 fn asks_for_all(query: &str) -> bool {
     query
         .split('&')
@@ -418,7 +420,7 @@ fn json(value: &impl Serialize) -> Answer {
         Err(_) => reply(
             StatusCode::INTERNAL_SERVER_ERROR,
             TEXT,
-            "it cannot be written\n",
+            "cannot encode the response\n",
         ),
     }
 }
@@ -432,7 +434,8 @@ fn refuse(path: &str, refusal: Refusal) -> Answer {
     challenged(answer, refusal)
 }
 
-/// Has an answer say that the token would help, which it may do whatever its status (RFC 9110, section 11.6.1).
+/// Adds a challenge if the token would help. This is allowed with any status (RFC 9110, section
+/// 11.6.1).
 fn challenged(mut answer: Answer, refusal: Refusal) -> Answer {
     if refusal == Refusal::Token {
         answer.headers_mut().insert(

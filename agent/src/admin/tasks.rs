@@ -1,4 +1,4 @@
-//! What this node has of each task, and where that came from.
+//! `/api/v1/tasks`: this node's share of each task and where it came from.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -18,30 +18,31 @@ use serde::Serialize;
 
 use super::server::{Answer, TEXT, reply};
 
-/// The path below which each task has one of its own.
+/// The path of the list, and the prefix for individual tasks.
 pub(super) const PATH: &str = "/api/v1/tasks";
 
 /// One task.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Shown {
     task: String,
-    /// Its image or file, where a client of this node has asked for it lately.
+    /// The image or file name, if a local client requested it recently.
     name: Option<String>,
-    /// 0 if nobody has said it.
+    /// The length, or 0 if unknown.
     bytes: u64,
-    /// Bytes that are here, to a piece.
+    /// The bytes held here, in whole pieces.
     held: u64,
-    /// Bytes that the last pull got from other members.
+    /// The bytes that the last pull received from other members.
     from_peers: u64,
-    /// And from the registry, or the file's source.
+    /// The bytes that it received from the registry or the file's source.
     from_source: u64,
-    /// If the cluster was asked for: other members that are known to have or to be getting it, and at least how many percent of it.
+    /// For cluster queries: the other members known to hold or pull the task, with their minimum
+    /// percentage.
     #[serde(skip_serializing_if = "Option::is_none")]
     members: Option<BTreeMap<SocketAddr, u8>>,
 }
 
 impl Shown {
-    /// Adds who else has it, and how many quarters.
+    /// Adds the other holders, given in quarters.
     fn with(self, members: BTreeMap<SocketAddr, u8>) -> Self {
         let percent = |(member, quarters)| (member, quarters * (100 / QUARTERS_ALL));
         Self {
@@ -51,12 +52,12 @@ impl Shown {
     }
 }
 
-/// The name in the path of one task.
+/// Extracts the task name from a path.
 pub(super) fn named(path: &str) -> Option<&str> {
     path.strip_prefix(PATH)?.strip_prefix('/')
 }
 
-/// Removes a task from this node's cache, of which the cluster hears.
+/// Removes a task from this node's cache. The cluster is notified.
 pub(super) async fn remove(name: &str, store: &Arc<Store>) -> Answer {
     let removed = match name.parse() {
         Ok(task) => command::remove(task, store).await,
@@ -66,11 +67,11 @@ pub(super) async fn remove(name: &str, store: &Arc<Store>) -> Answer {
         CommandReply::Done => (StatusCode::OK, "removed from this node\n"),
         CommandReply::InUse => (
             StatusCode::CONFLICT,
-            "it is being pulled or read, and stays: try again later\n",
+            "the task is being pulled or read, so it was not removed: try again later\n",
         ),
         CommandReply::NotHeld => (
             StatusCode::NOT_FOUND,
-            "nothing of such a task is in the cache\n",
+            "no such task in the cache\n",
         ),
         CommandReply::Failed | CommandReply::Working => {
             (StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n")
@@ -79,7 +80,7 @@ pub(super) async fn remove(name: &str, store: &Arc<Store>) -> Answer {
     reply(status, TEXT, text)
 }
 
-/// Removes a task from the caches of all members, and says what has become of it.
+/// Removes a task from the caches of all members and reports the outcome.
 pub(super) async fn remove_everywhere(
     name: &str,
     store: &Arc<Store>,
@@ -104,7 +105,7 @@ pub(super) async fn remove_everywhere(
     if !report.failed.is_empty() {
         let _ = writeln!(
             text,
-            "no answer, or an earlier version that cannot be told: {}",
+            "no answer, or an earlier version that does not support removal: {}",
             readable::named(&report.failed)
         );
     }
@@ -118,7 +119,7 @@ pub(super) async fn remove_everywhere(
     reply(status, TEXT, text)
 }
 
-/// All that this node has something of.
+/// Lists all tasks that this node holds at least partly.
 pub(super) fn all(store: &Store, flights: &Flights) -> Vec<Shown> {
     store
         .tasks()
@@ -127,7 +128,8 @@ pub(super) fn all(store: &Store, flights: &Flights) -> Vec<Shown> {
         .collect()
 }
 
-/// The same for the whole cluster, as far as this node knows it. Only the first few members that get a task tell everybody.
+/// Lists the cluster's tasks as far as this node knows them. Only the first few members that pull a
+/// task announce it.
 pub(super) fn everywhere(store: &Store, flights: &Flights, gossip: &Gossip) -> Vec<Shown> {
     let mut known = gossip.known();
     let here = store.tasks();
@@ -154,7 +156,7 @@ pub(super) fn everywhere(store: &Store, flights: &Flights, gossip: &Gossip) -> V
     all
 }
 
-/// The one with this name; none if nothing of it is here.
+/// Looks up a task by name. Returns `None` if this node has nothing of it.
 pub(super) fn one(name: &str, store: &Store, flights: &Flights) -> Option<Shown> {
     let task: TaskId = name.parse().ok()?;
     match store.look(&task) {

@@ -1,6 +1,6 @@
-//! The members that were alive when last looked, kept beside the cache: a restarted agent knocks at them as well, so it is
-//! back in its cluster at once, though every source of discovery may be down or name nobody but this node. With them the epoch
-//! is kept under which they know it.
+//! Saves the last known members next to the cache. A restarted agent contacts them too, so it
+//! rejoins at once even if discovery is down or lists only this node. The epoch by which they know
+//! this node is saved as well.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,16 +16,16 @@ use tokio::sync::watch;
 
 use super::epoch;
 
-/// The file beside the cache: an address a line.
+/// The file next to the cache, with one address per line.
 const FILE: &str = "members";
 
-/// Members that are kept: that all of them have gone means that the cluster has.
+/// The most members to save. If this many are gone, the cluster is assumed to be gone.
 const KEPT_MAX: usize = 32;
 
 /// The shortest time between two writes.
 const KEEP_EVERY: Duration = Duration::from_secs(2);
 
-/// The source that a former run has left, if there is one. A torn or foreign file is as good as none.
+/// Loads the members of an earlier run as a discovery source. Invalid lines are ignored.
 pub(super) fn recall(dir: &Path) -> Option<Source> {
     let text = fs::read_to_string(dir.join(FILE)).ok()?;
     let addresses: Vec<Address> = text
@@ -36,7 +36,8 @@ pub(super) fn recall(dir: &Path) -> Option<Source> {
     (!addresses.is_empty()).then_some(Source::Remembered { addresses })
 }
 
-/// How often is looked whether the files are still there: people empty cache directories while the agent runs.
+/// How often to check that the files still exist. People empty cache directories while the agent
+/// runs.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
 /// Keeps the files up to date.
@@ -55,14 +56,14 @@ pub(super) async fn keep(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>)
         if !is_there(&dir, FILE).await {
             kept.clear();
         }
-        // A disk that takes nothing is tried again with the next look.
+        // A failed write is retried on the next check.
         if kept_epoch != Some(epoch) || !is_there(&dir, epoch::FILE).await {
             let dir = dir.clone();
             if written(move || epoch::keep(&dir, epoch)).await {
                 kept_epoch = Some(epoch);
             }
         }
-        // Alone it has lost the others, who may be there when it starts again.
+        // Keep the old list while alone, because those members may be back at the next start.
         if !members.is_empty() && members != kept {
             let (dir, addresses) = (dir.clone(), members.clone());
             if written(move || write(&dir, &addresses)).await {
@@ -77,7 +78,7 @@ pub(super) async fn keep(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>)
     }
 }
 
-/// A disk that does not say counts as if it were.
+/// Returns whether a file exists, assuming that it does on an I/O error.
 async fn is_there(dir: &Path, file: &str) -> bool {
     tokio::fs::try_exists(dir.join(file)).await.unwrap_or(true)
 }
@@ -85,15 +86,16 @@ async fn is_there(dir: &Path, file: &str) -> bool {
 async fn written(write: impl FnOnce() -> io::Result<()> + Send + 'static) -> bool {
     match tokio::task::spawn_blocking(write).await {
         Ok(Ok(())) => return true,
-        Ok(Err(error)) => tracing::debug!(%error, "what the next start should know cannot be kept"),
-        Err(error) => tracing::error!(%error, "keeping what the next start should know failed"),
+        Ok(Err(error)) => tracing::debug!(%error, "cannot save state for the next start"),
+        Err(error) => tracing::error!(%error,
+            "the task that saves state for the next start failed"),
     }
     false
 }
 
 fn write(dir: &Path, addresses: &BTreeSet<SocketAddr>) -> io::Result<()> {
     let new = dir.join("members.new");
-    // Not synced: what a power cut takes is found again by discovery.
+    // No sync is needed: discovery finds the members again after a power cut.
     fs::write(
         &new,
         addresses

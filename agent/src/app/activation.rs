@@ -1,10 +1,10 @@
-//! The listeners for clients, where systemd opened them (socket activation, as sd_listen_fds(3) describes it).
+//! Socket activation: takes client listeners from systemd, as in sd_listen_fds(3).
 //!
-//! systemd keeps the sockets while the agent is restarted, so clients that connect meanwhile wait in the kernel's queue
-//! instead of being refused; with `HTTPS_PROXY`, and in the middle of a pull of CRI-O and podman, a refused connection is a
-//! failed pull.
+//! systemd holds the sockets during a restart, so new clients wait in the kernel's queue instead of
+//! being refused. A refused connection fails the pull with `HTTPS_PROXY`, and in the middle of a
+//! CRI-O or podman pull.
 //!
-//! Not here: opening a socket where none was passed, which the caller does.
+//! The caller binds any socket that was not passed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,33 +13,35 @@ use std::net::{SocketAddr, TcpListener};
 use listenfd::ListenFd;
 use rustix::net::sockopt::socket_acceptconn;
 
-/// Sockets that are looked at, at the most: more than a node has registries.
+/// The most sockets to examine, more than a node has registries.
 const SOCKETS_MAX: usize = 64;
 
-/// Listeners that were passed to this process, by their addresses.
+/// The listeners passed to this process, by address.
 pub type Passed = BTreeMap<SocketAddr, TcpListener>;
 
-/// Why what was passed cannot be used. Nothing was started; the operator must mend the unit or the configuration.
+/// A passed socket is unusable. Nothing was started; the operator must fix the unit or the
+/// configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ActivationError {
-    /// It is no TCP socket, or it cannot be looked at.
+    /// The socket is not TCP or cannot be inspected.
     #[error("a socket that was passed to this process cannot be used: {0}")]
     Unusable(#[source] io::Error),
-    /// It is a connection, as with `Accept=yes`.
+    /// The socket is a connection, as with `Accept=yes`.
     #[error(
-        "a socket that was passed to this process is a connection and no listener (Accept=no is needed)"
+        "a socket that was passed to this process is a connection, not a listener (set Accept=no)"
     )]
     Connected,
-    /// It is on another address.
+    /// The socket listens on an unexpected address.
     #[error(
-        "a socket that was passed to this process listens on {passed}, but clients are served on {}: each ListenStream= of the \
-         socket unit must be proxy.listen or one of registry_mirror.listeners",
+        "a socket that was passed to this process listens on {passed}, but clients are served on \
+         {}: each ListenStream= of the socket unit must be proxy.listen or one of \
+         registry_mirror.listeners",
         written(wanted)
     )]
     Elsewhere {
-        /// Where it listens.
+        /// The socket's address.
         passed: SocketAddr,
-        /// Where it might.
+        /// The configured addresses.
         wanted: Vec<SocketAddr>,
     },
 }
@@ -52,12 +54,12 @@ fn written(addresses: &[SocketAddr]) -> String {
         .join(", ")
 }
 
-/// Takes the listeners that were passed to this process for some of the addresses `wanted`. To be called once, before there
-/// are threads and before any file is opened: the sockets are known by their numbers, and the variables that tell of them
-/// are removed.
+/// Takes the listeners passed to this process for any of the `wanted` addresses. Call this once,
+/// before starting threads or opening files: it relies on descriptor numbers and removes
+/// environment variables.
 ///
 /// # Errors
-/// If anything else was passed than TCP listeners on these addresses.
+/// Fails if anything other than TCP listeners on these addresses was passed.
 pub fn take(wanted: &[SocketAddr]) -> Result<Passed, ActivationError> {
     let variable = |name| std::env::var(name).ok();
     let count = count(
@@ -81,14 +83,14 @@ pub fn take(wanted: &[SocketAddr]) -> Result<Passed, ActivationError> {
     (0..count).map(&mut take).collect()
 }
 
-/// How many sockets the variables tell of. Those of another process say nothing: they were inherited by accident.
+/// Returns the number of passed sockets. Variables inherited from another process are ignored.
 fn count(listen_pid: Option<&str>, listen_fds: Option<&str>, process: u32) -> usize {
     let ours = listen_pid.and_then(|pid| pid.parse().ok()) == Some(process);
     let count = listen_fds.and_then(|count| count.parse().ok()).unwrap_or(0);
     if ours { count.min(SOCKETS_MAX) } else { 0 }
 }
 
-/// Passes the listener on, ready for the runtime, if it is one and on one of these addresses.
+/// Checks that a socket listens on a wanted address, and makes it non-blocking.
 fn judge(
     listener: TcpListener,
     wanted: &[SocketAddr],

@@ -1,15 +1,15 @@
-//! How many files and sockets may be open at a time. Containers begin with 1024 and may raise that by themselves.
+//! The open file limit. Containers start with 1024 and may raise it themselves.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// What a full house takes: 1024 clients, each of them with a tunnel that has two ends, 256 peers, two files for each of 512
-/// blobs that are being fetched, and a few listeners and connections to registries.
+/// The descriptors needed at full load: 1024 clients with a two-ended tunnel each, 256 peers, two
+/// files for each of 512 pulls, and some listeners and registry connections.
 const NEEDED: u64 = 2 * 1024 + 256 + 2 * 512 + 256;
 
-/// Raises the soft limit to the hard one, and warns where that is too low.
+/// Raises the soft limit to the hard limit, and warns if that is too low.
 pub(super) fn raise() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    // None is no limit.
+    // `None` means unlimited.
     if current != maximum
         && let Err(error) = setrlimit(
             Resource::Nofile,
@@ -19,10 +19,10 @@ pub(super) fn raise() {
             },
         )
     {
-        tracing::warn!(%error, ?current, ?maximum, "the limit of open files could not be raised");
+        tracing::warn!(%error, ?current, ?maximum, "cannot raise the open file limit");
         return;
     }
-    tracing::debug!(before = ?current, now = ?maximum, "the limit of open files");
+    tracing::debug!(before = ?current, now = ?maximum, "open file limit");
     if let Some(warning) = too_low(maximum) {
         tracing::warn!("{warning}");
     }
@@ -31,8 +31,8 @@ pub(super) fn raise() {
 fn too_low(maximum: Option<u64>) -> Option<String> {
     let maximum = maximum.filter(|maximum| *maximum < NEEDED)?;
     Some(format!(
-        "this process may open {maximum} files, and with many clients it needs {NEEDED}: raise LimitNOFILE= of its unit, \
-         or the hard limit (ulimit -Hn) of whatever starts it"
+        "this process may open {maximum} files but needs {NEEDED} under full load: raise \
+         LimitNOFILE= in its unit, or the hard limit (ulimit -Hn) of its parent process"
     ))
 }
 

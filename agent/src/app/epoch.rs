@@ -1,36 +1,37 @@
-//! The boot epoch: a number that is higher at each start of this node, whatever the clock does, so that the cluster
-//! believes the restarted node and not its former self.
+//! The boot epoch: a number that increases with every start, whatever the clock does. It lets the
+//! cluster prefer a restarted node over its previous run.
 
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The file beside the cache that remembers the last one.
+/// The file next to the cache that stores the last epoch.
 pub(super) const FILE: &str = "epoch";
 
-/// How far the clock may be behind the last start before that is worth a line: no two starts are closer.
+/// How far the clock may lag the last epoch without a warning. No two starts are closer than this.
 const BEHIND: u64 = 1000;
 
-/// The epoch for this start: the wall clock in milliseconds, or one more than the last where the clock went back.
+/// Returns the epoch for this start: the wall clock in milliseconds, or the last epoch plus one if
+/// the clock went back.
 ///
-/// A disk that does not give or take it is told and no reason not to start: where the clock is behind as well, members that know
-/// this node under a higher epoch tell it so when it joins.
+/// Disk errors are only logged. If the clock is behind too, members that know a higher epoch for
+/// this node report it when the node joins.
 pub fn next(dir: &Path) -> u64 {
     let path = dir.join(FILE);
     let last = match fs::read_to_string(&path) {
-        // Something else than a number is a torn write: the clock alone decides.
+        // Anything but a number is a torn write, so use only the clock.
         Ok(text) => text.trim().parse::<u64>().unwrap_or(0),
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
         Err(error) => {
             tracing::warn!(
-                "{} cannot be read: {error}; the clock alone tells this start from the last",
+                "{} cannot be read: {error}; using only the clock for this start's epoch",
                 path.display()
             );
             0
         }
     };
-    // A clock before 1970 counts as 0; it needs no more than 64 bits for half a billion years.
+    // A clock before 1970 counts as 0. 64 bits last for half a billion years.
     let clock = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_millis() as u64);
@@ -38,17 +39,19 @@ pub fn next(dir: &Path) -> u64 {
         let behind_s = (last - clock) / 1000;
         tracing::warn!(
             behind_s,
-            "this host's clock is behind an earlier start of this node: it is wrong, or was then"
+            "this host's clock is behind an earlier start of this node: it is wrong now or was \
+             wrong then"
         );
     }
     let epoch = clock.max(last.saturating_add(1));
     if let Err(error) = keep(dir, epoch) {
-        tracing::warn!("{error}; the clock alone will tell the next start from this one");
+        tracing::warn!("{error}; the next start will use only the clock for its epoch");
     }
     epoch
 }
 
-/// Remembers an epoch for the next start: the one that this start took, or a higher one under which the node had to join again.
+/// Saves an epoch for the next start: this start's, or a higher one with which the node had to
+/// rejoin.
 pub(super) fn keep(dir: &Path, epoch: u64) -> io::Result<()> {
     let new = dir.join("epoch.new");
     let write = || {
@@ -89,7 +92,7 @@ mod tests {
     fn a_disk_that_neither_gives_nor_takes_it_is_in_nobodys_way() {
         let dir = tempfile::tempdir().unwrap();
         let first = next(dir.path());
-        // In the way of the new file, whoever the test runs as.
+        // A directory blocks the new file, even for root.
         fs::create_dir(dir.path().join("epoch.new")).unwrap();
         fs::write(dir.path().join(FILE), "9000000000000000000").unwrap();
         for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! Housekeeping: the cache stays within its bounds, and the cluster hears what is gone.
+//! Keeps the cache within its limits and announces evictions to the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use darter_tracker::{EventBody, ServiceDownRequest, TaskId, Tracker as _};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
-/// How often the cache is looked through for what is old or too much.
+/// The interval between sweeps for idle or excess blobs.
 const SWEEP_EVERY: Duration = Duration::from_secs(15);
 
-/// Goodbyes to homes on their way at a time; an eviction of many blobs waits for the first of them.
+/// The most concurrent goodbyes to homes. A larger eviction waits for one to finish.
 const GOODBYES_MAX: usize = 32;
 
-/// Keeps the cache within its bounds and tells the cluster what is gone.
+/// Sweeps the cache periodically and announces evictions.
 pub(super) async fn keep(
     store: Arc<Store>,
     gossip: Option<Arc<Gossip>>,
@@ -36,7 +36,8 @@ pub(super) async fn keep(
                     }
                     goodbyes.spawn(leave_task(tracker.clone(), task));
                 }
-                Err(RecvError::Lagged(missed)) => tracing::warn!(missed, "evictions were not told to the cluster"),
+                Err(RecvError::Lagged(missed)) => tracing::warn!(missed,
+                    "some evictions were not announced to the cluster"),
                 Err(RecvError::Closed) => return,
             },
             Some(_) = goodbyes.join_next(), if !goodbyes.is_empty() => {}
@@ -44,7 +45,7 @@ pub(super) async fn keep(
     }
 }
 
-/// Tells the home of a task that this node does not hold it any more, lest it sends others here for nothing.
+/// Notifies a task's home that this node no longer holds it, so that it stops sending peers here.
 async fn leave_task(tracker: Arc<GossipTracker>, task: TaskId) {
     let Some(home) = tracker.homes(&task).first().copied() else {
         return;
@@ -53,13 +54,14 @@ async fn leave_task(tracker: Arc<GossipTracker>, task: TaskId) {
         .service_down(home, ServiceDownRequest { task })
         .await
     {
-        tracing::debug!(%task, %home, %error, "a home could not be told what is gone");
+        tracing::debug!(%task, %home, %error, "cannot report an eviction to its home");
     }
 }
 
 fn withdraw(gossip: Option<&Gossip>, task: TaskId) {
     tracing::info!(%task, "evicted from the cache");
-    // Segments of files are not announced. Of a blob others may know from a former run of this node.
+    // File segments are not announced. A blob may have been announced by an earlier run of this
+    // node.
     if let Some(gossip) =
         gossip.filter(|gossip| task.content().is_some() || gossip.geometry(&task).is_some())
     {

@@ -1,7 +1,7 @@
-//! Tells the homes of blobs what is here of them: after a start, when members have come, after an isolation, and when a home
-//! asks everybody (Recover).
+//! Reports local blobs to their homes: after a start, when members join, after an isolation, and
+//! when a home broadcasts a query (Recover).
 //!
-//! Not here: pulls, which tell their home themselves.
+//! Running pulls report to their homes themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,27 +21,28 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
-/// Blobs of a former run that are made known again at the start; others are found when their home asks.
+/// The most blobs from an earlier run to register at startup. The rest are found when their home
+/// asks.
 const KNOWN_AGAIN_MAX: usize = 1000;
 
-/// Pause between two of those: a restarted agent is no reason to burden the homes.
+/// The pause between registrations, so that a restart does not overload the homes.
 const KNOWN_AGAIN_PAUSE: Duration = Duration::from_millis(5);
 
-/// A home that asks everybody is answered after a random delay of up to this per member, and not at all once the cluster has
-/// heard of holders enough: some of a thousand answer, not all.
+/// The maximum random delay, per member, before replying to a home's broadcast. The reply is
+/// skipped once enough holders are known, so only a few of a thousand members reply.
 const ANSWER_SPREAD: Duration = Duration::from_millis(10);
 
-/// Questions that wait for their delay; a home that asks more at a time gets no answer to the rest from here.
+/// The most queries that can wait for their delay. Further ones are ignored.
 const QUESTIONS_MAX: usize = 64;
 
-/// A home that asks who holds a blob, and when it is answered.
+/// A home's query for the holders of a blob, and when the reply is due.
 struct Question {
     task: TaskId,
     home: NodeId,
     due: Instant,
 }
 
-/// What it takes to tell homes.
+/// The handles needed to report to homes.
 pub(super) struct Informer {
     pub(super) gossip: Arc<Gossip>,
     pub(super) tracker: Arc<GossipTracker>,
@@ -50,9 +51,10 @@ pub(super) struct Informer {
 }
 
 impl Informer {
-    /// Tells homes what a former run has left, and whenever members have come what is here of the blobs that they are home of
-    /// now: they were not there when it was said, and would have it fetched from the registry again. After an isolation they
-    /// are told everything once more; that nobody hears it is also how a node finds out that it is still cut off.
+    /// Reports the blobs of an earlier run to their homes. When members join, reports the blobs
+    /// that they are now home of, which they would otherwise lease from the registry again. After
+    /// an isolation everything is reported again, which also detects whether the node is still cut
+    /// off.
     pub(super) async fn run(&self) {
         let mut roster = self.gossip.roster();
         let mut events = self.gossip.events();
@@ -69,7 +71,7 @@ impl Informer {
             if first || !new.is_empty() {
                 self.tell(|home| first || new.contains(&home)).await;
             }
-            // One may have begun and ended meanwhile.
+            // An isolation may have started and ended in the meantime.
             if self.tracker.isolations() != isolations && !self.tracker.is_isolated() {
                 isolations = self.tracker.isolations();
                 told.clear();
@@ -87,7 +89,7 @@ impl Informer {
                         Err(_) => return,
                     },
                     () = &mut over => {
-                        // What was fetched meanwhile nobody knows of.
+                        // The homes do not know about blobs fetched during the isolation.
                         isolations = self.tracker.isolations();
                         told.clear();
                         break;
@@ -107,13 +109,13 @@ impl Informer {
         }
     }
 
-    /// Tells the homes that are meant what is here.
+    /// Reports local blobs to the homes that `meant` selects.
     async fn tell(&self, meant: impl Fn(NodeId) -> bool) {
         for (task, geometry, have) in self.store.tasks().into_iter().take(KNOWN_AGAIN_MAX) {
             let Some(home) = self.tracker.homes(&task).first().copied() else {
                 continue;
             };
-            // A pull that has begun has said so itself, and keeps its home.
+            // A running pull has already registered and keeps its home.
             if meant(home) && !self.flights.active().contains(&task) {
                 self.flights
                     .make_known(home, (task, geometry, have), true)
@@ -123,7 +125,7 @@ impl Informer {
         }
     }
 
-    /// Gives others what the container runtime of this node keeps, and tells the homes.
+    /// Offers the local container runtime's blobs to peers and reports them to their homes.
     pub(super) async fn offer_borrowed(&self) {
         let mut borrowing = Borrowing::new(self.flights.clone());
         loop {
@@ -171,8 +173,8 @@ impl Informer {
     }
 }
 
-/// The next question of a home; `None` when gossip has ended. One that was lost in a burst is asked again when the next client
-/// comes, as long as the home knows of no holder.
+/// Returns the next query from a home, or `None` once gossip has ended. A query lost in a burst is
+/// repeated for the next client, as long as the home knows no holder.
 async fn question(events: &mut broadcast::Receiver<MembershipEvent>) -> Option<(TaskId, NodeId)> {
     loop {
         match events.recv().await {
@@ -194,12 +196,13 @@ async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-/// Waits until the other members are known, or are likely not to exist: before that this node is everything's home.
+/// Waits until the other members are known or probably do not exist. Until then this node is the
+/// home of every task.
 pub(super) async fn members_known(mut roster: watch::Receiver<Arc<Roster>>) {
     let settled = async {
-        // Gossip that has ended will not know more.
+        // An error means that gossip has ended.
         let _ = roster.wait_for(|roster| !roster.members.is_empty()).await;
-        // A join is heard of in several datagrams.
+        // A join arrives in several datagrams.
         while let Ok(Ok(())) = tokio::time::timeout(times::PAUSE, roster.changed()).await {}
     };
     let _ = tokio::time::timeout(times::TIMEOUT, settled).await;

@@ -1,6 +1,7 @@
-//! What the service manager is told (sd_notify(3)): that the agent serves, and that it is about to stop.
+//! Notifies the service manager that the agent is ready or stopping (sd_notify(3)).
 //!
-//! With `Type=notify` that is what units ordered after the agent wait for. Where nobody wants to know, nothing is sent.
+//! With `Type=notify`, units ordered after the agent wait for this. Nothing is sent without
+//! `NOTIFY_SOCKET`.
 
 use std::ffi::OsStr;
 use std::io;
@@ -8,12 +9,12 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// What there is to tell.
+/// A state to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// All sockets are open and the proxy answers.
+    /// All sockets are open and the proxy is serving.
     Ready,
-    /// The agent was told to stop.
+    /// The agent received a stop signal.
     Stopping,
 }
 
@@ -26,19 +27,20 @@ impl State {
     }
 }
 
-/// Tells the service manager, if there is one that asked for it. A failure is logged: the manager will act on silence.
+/// Notifies the service manager, if any. A failure is only logged, because the manager handles a
+/// missing notification.
 pub fn tell(state: State) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
         return;
     };
     if let Err(error) = send(&socket, state) {
-        tracing::warn!(%error, ?state, "the service manager could not be told");
+        tracing::warn!(%error, ?state, "cannot notify the service manager");
     }
 }
 
 fn send(socket: &OsStr, state: State) -> io::Result<()> {
     let address = match socket.as_bytes() {
-        // A name in the kernel's own name space, which systemd writes with an @.
+        // systemd marks abstract socket names with an @.
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(socket)?,
     };

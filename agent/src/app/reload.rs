@@ -1,8 +1,8 @@
-//! SIGHUP: the configuration and the secrets are read again, and it is told what of them has changed.
+//! SIGHUP: reloads the configuration and secrets, and logs the changes.
 //!
-//! The log filter and the rate limits are taken over. All else is built into parts that hold sockets, keys and files, so a
-//! restart is what puts a change into force; with the shipped units no client notices one. Addresses in a file of seeds are
-//! followed without any signal.
+//! The log filter and rate limits apply immediately. Other settings are built into components that
+//! hold sockets, keys and files, so they need a restart. With the shipped units, clients do not
+//! notice one. A discovery file is reloaded without a signal.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use darter_config::{Config, Identity, Limits, Problems};
 
 use super::telemetry::Log;
 
-/// Takes over what can be, and tells how the rest of what was read now differs from what is in force.
+/// Applies the reloadable settings and logs which others differ from the running ones.
 pub(super) fn take_over(
     running: &mut Config,
     read: Result<Config, Problems>,
@@ -46,7 +46,8 @@ pub(super) fn take_over(
                 }
                 keys => {
                     tracing::warn!(
-                        "the configuration has changed in {keys}: restart the agent to put that into force"
+                        "the configuration has changed in {keys}: restart the agent to apply the \
+                         change"
                     );
                 }
             }
@@ -56,15 +57,17 @@ pub(super) fn take_over(
                 credentials.as_deref().map(Path::new),
             ) {
                 tracing::info!(
-                    "the secret is systemd's copy from the start: restart the agent if you have changed it"
+                    "the secret is the copy that systemd made at startup: restart the agent if you \
+                     have changed it"
                 );
             }
         }
         Err(problems) => {
             tracing::warn!(
-                "the configuration cannot be used, the agent goes on with the one that it started with"
+                "the configuration cannot be used, the agent goes on with the one that it started \
+                 with"
             );
-            // A line each, as the log has it.
+            // One log line per problem.
             problems
                 .to_string()
                 .lines()
@@ -73,15 +76,15 @@ pub(super) fn take_over(
     }
 }
 
-/// Whether the secret is a credential, which systemd copies when it starts the service: its file looks the same whatever the
-/// operator has written since.
+/// Returns whether the secret is a systemd credential. systemd copies it at startup, so later edits
+/// are invisible.
 fn is_copy(secret_file: Option<&Path>, credentials: Option<&Path>) -> bool {
     secret_file
         .zip(credentials)
         .is_some_and(|(file, credentials)| file.starts_with(credentials))
 }
 
-/// The top-level keys whose values differ, files that they name included.
+/// Returns the top-level keys whose values or referenced files differ.
 fn changed(running: &Config, read: &Config) -> Vec<&'static str> {
     let (running, read) = (values(running), values(read));
     running
@@ -92,7 +95,8 @@ fn changed(running: &Config, read: &Config) -> Vec<&'static str> {
         .collect()
 }
 
-/// Each top-level key with what it says, to be compared and not to be shown: secrets and keys stand there as digests.
+/// Returns each top-level key with a value that is only for comparison. Secrets and keys appear as
+/// digests.
 fn values(config: &Config) -> [(&'static str, String); 22] {
     let identity = |identity: Option<&Identity>| {
         identity.map(|identity| {
@@ -204,7 +208,7 @@ mod tests {
         assert_eq!(changed(&secret([1; 32]), &secret([2; 32])), ["secret_file"]);
     }
 
-    /// A CA that was renewed has the path of the old one.
+    /// A renewed CA has the same path as the old one.
     #[test]
     fn what_a_file_holds_counts_as_well() {
         let dir = tempfile::tempdir().unwrap();

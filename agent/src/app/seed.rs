@@ -1,7 +1,7 @@
-//! What a seed does besides being the first home of tasks: it keeps their blobs for others. It gets each from the members that have it,
-//! as soon as one has all of it.
+//! A seed keeps the blobs that it is home of for other members. It downloads each from its peers as
+//! soon as one has the whole blob.
 //!
-//! The registry is not asked: nobody has lent credentials for that.
+//! It never uses the registry, because it has no client's credentials.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use tokio::task::JoinSet;
 
 use super::inform::members_known;
 
-/// Blobs that are got at a time. More would take turns from members whose clients wait.
+/// The most concurrent pulls. More would take turns from members with waiting clients.
 const PULLS_MAX: usize = 4;
 
-/// Blobs that wait. Of more at a time the seed keeps those that somebody gets later.
+/// The most queued blobs. Further ones are only kept if a member pulls them again later.
 const WAITING_MAX: usize = 1024;
 
-/// Does it until gossip ends.
+/// Fetches blobs until gossip ends.
 pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, flights: Arc<Flights>) {
     let mut events = gossip.events();
     members_known(gossip.roster()).await;
@@ -62,7 +62,7 @@ pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, fligh
     }
 }
 
-/// The next task that a member has got all of; `None` when gossip has ended.
+/// Returns the next task that a member has completed, or `None` once gossip has ended.
 async fn whole_somewhere(events: &mut broadcast::Receiver<MembershipEvent>) -> Option<TaskId> {
     loop {
         match events.recv().await {

@@ -1,4 +1,4 @@
-//! Builds every part of an agent from its configuration, and starts them.
+//! Builds and starts all components of an agent.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -42,26 +42,27 @@ use super::{
 use crate::admin::{Admin, Readiness, Seats};
 use crate::preheat::{Connect, Preheats};
 
-/// How long a starting node that has seeds is not ready for want of an answer: the first of a cluster gets none.
+/// How long readiness waits for a reply from a discovered address. A cluster's first node gets
+/// none.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 
-/// How long it is not ready while members are coming.
+/// How long readiness waits while members are still being learned.
 const JOIN_PATIENCE: Duration = Duration::from_secs(3);
 
-/// What is on its way between the proxy and a client of this process.
+/// The buffer size between the proxy and an in-process client.
 const OWN_CLIENT_BYTES: usize = 256 * 1024;
 
 /// Starts an agent.
 ///
 /// # Errors
-/// If a part cannot be started: says which and why.
+/// Fails if a component cannot start.
 pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Running> {
     let metrics = Arc::new(Metrics::default());
     let store =
         Store::open(wiring::store(config), metrics.clone()).context("the cache cannot be used")?;
     let (keys, node) = identity(config)?;
     let upstream = upstream(config, &metrics)?;
-    // Everything is bound before anything is announced.
+    // Bind everything before announcing anything.
     let listeners = Listeners::bind(config, passed).await?;
     let tasks = Tasks::default();
     let zone = Arc::default();
@@ -104,7 +105,7 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
     });
     let images = Images::new(config, store.clone(), flights.clone(), members);
     let mut settings = front::proxy(config)?;
-    // The pulls are ended before, and with them what they give.
+    // Pulls are stopped first, which also ends their responses.
     settings.drain += STOP_MAX - DRAIN;
     let proxy = Proxy::new(&settings, upstream, flights.clone(), metrics.clone())?;
     let tag_homes = Arc::new(TagHomes::new(tracker.clone()));
@@ -146,7 +147,7 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
     Ok(running)
 }
 
-/// The side towards registries, with the agent's own logins.
+/// Builds the registry client, with the agent's own logins.
 fn upstream(config: &Config, metrics: &Arc<Metrics>) -> anyhow::Result<Arc<Upstream>> {
     let mut upstream = Upstream::new(front::upstream(config), metrics.clone())?;
     for registry in config.registries.values() {
@@ -157,23 +158,23 @@ fn upstream(config: &Config, metrics: &Arc<Metrics>) -> anyhow::Result<Arc<Upstr
     Ok(Arc::new(upstream))
 }
 
-/// The cluster's keys, and this node's own for as long as it runs.
+/// Returns the cluster's keys and this run's node key.
 fn identity(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey>)> {
     let keys = match config.cluster_keys()? {
         Some(keys) => keys,
-        // Nobody else has this secret: what is signed under it stays on this node's own disk.
+        // A throwaway secret. Anything signed with it stays on this node's disk.
         None => ClusterKeys::new(&config.node.cluster, &[rand::rng().random::<[u8; 32]>()])?,
     };
     let epoch = epoch::next(&config.cache.dir);
     let node =
-        NodeKey::new(&keys, &rand::rng().random(), epoch).context("no key pair could be made")?;
+        NodeKey::new(&keys, &rand::rng().random(), epoch).context("cannot generate a key pair")?;
     Ok((Arc::new(keys), Arc::new(node)))
 }
 
 /// The sockets for clients and operators.
 struct Listeners {
     proxy: TcpListener,
-    /// Each with what it is for.
+    /// Additional listeners with their roles.
     further: Vec<(TcpListener, Port)>,
     admin: TcpListener,
 }
@@ -209,18 +210,19 @@ impl Listeners {
     }
 }
 
-/// A listener for clients: the one that was passed for this address, or else a new one.
+/// Returns the listener passed for this address, or binds a new one.
 async fn listen(address: SocketAddr, passed: &mut Passed) -> std::io::Result<TcpListener> {
     match passed.remove(&address) {
         Some(passed) => {
-            tracing::info!(proxy = %address, "the proxy takes over the socket that the service manager holds");
+            tracing::info!(proxy = %address,
+                "the proxy takes over the socket that the service manager holds");
             TcpListener::from_std(passed)
         }
         None => TcpListener::bind(address).await,
     }
 }
 
-/// Joins the cluster. A node without a secret is alone.
+/// Joins the cluster. Returns `None` without a secret.
 async fn join(
     config: &Config,
     keys: &Arc<ClusterKeys>,
@@ -243,7 +245,7 @@ async fn join(
     .context("peer.listen")?;
     let mut zone = Box::pin(zone::find(config, zone.clone()));
     let known_zone = tokio::time::timeout(zone::PATIENCE, &mut zone).await.ok();
-    // Where it listens as well: at all addresses of this host, more than one of which others may name.
+    // Include the listen address: a wildcard covers every local address that discovery may list.
     let own = vec![
         SocketAddr::new(config.node.advertise, config.gossip.listen.port()),
         config.gossip.listen,
@@ -277,7 +279,7 @@ async fn join(
     Ok(Some(((gossip, transport), discovery)))
 }
 
-/// What pulls tell a collector, where the configuration names one.
+/// Starts the trace exporter, if a collector is configured.
 fn traces(config: &Config, node: &NodeKey, upstream: &Arc<Upstream>, tasks: &Tasks) -> Traces {
     let Some(url) = &config.traces else {
         return Traces::default();
@@ -376,7 +378,7 @@ impl Running {
         backs.spawn(uploader.run(transport.clone(), back.clone(), UPLOAD_DRAIN));
     }
 
-    /// Looks after the cache, and after what the cluster and the next start know of this node.
+    /// Starts the tasks that maintain the cache and this node's announced and saved state.
     fn keep_up(&self, config: &Config, readiness: Readiness) {
         let (store, flights, tracker) = (
             self.store.clone(),
@@ -423,7 +425,7 @@ impl Running {
     }
 }
 
-/// Connects clients of this process with its proxy.
+/// Returns a connector from in-process clients to the proxy.
 fn own_client(proxy: &Arc<Proxy>, tasks: &Tasks) -> Connect {
     let (proxy, served, stop) = (proxy.clone(), tasks.fronts.clone(), tasks.front.clone());
     Arc::new(move || {
@@ -433,15 +435,15 @@ fn own_client(proxy: &Arc<Proxy>, tasks: &Tasks) -> Connect {
     })
 }
 
-/// Says that the agent is ready once the first discovery round is over and it has joined who was found, then lets pods come
-/// and keeps homes informed.
+/// Marks the agent as ready after the first discovery round and the join. Then removes the startup
+/// taint and keeps homes informed.
 async fn become_ready(
     readiness: Readiness,
     (mut first_round, seeds): (watch::Receiver<bool>, watch::Receiver<BTreeSet<SocketAddr>>),
     untaint: impl Future<Output = ()>,
     informer: Informer,
 ) {
-    // An ended discovery has had its round.
+    // If discovery has ended, its first round is over too.
     let _ = first_round.wait_for(|over| *over).await;
     if !seeds.borrow().is_empty() {
         joined(informer.gossip.roster()).await;
@@ -456,7 +458,8 @@ async fn become_ready(
     tokio::join!(untaint, inform);
 }
 
-/// Waits until a node that has somebody to ask knows the others, and they know it: before that it would fetch what they have.
+/// Waits until this node and the other members know each other. Before that it would fetch blobs
+/// from the registry that they already have.
 async fn joined(mut roster: watch::Receiver<Arc<Roster>>) {
     let answered = roster.wait_for(|roster| !roster.members.is_empty());
     if tokio::time::timeout(ANSWER_PATIENCE, answered)

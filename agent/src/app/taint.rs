@@ -1,4 +1,5 @@
-//! Lets pods come to this Kubernetes node once the agent is ready, so that their images come through it.
+//! Admits pods to this Kubernetes node once the agent is ready, so that their images are pulled
+//! through it.
 
 use std::future::Future;
 
@@ -8,7 +9,7 @@ use darter_discovery::kubernetes;
 
 use super::zone::kubeconfig;
 
-/// Takes the startup taint off this node, where the configuration names one.
+/// Removes the node's startup taint, if one is configured.
 pub(super) fn take_off(config: &Config) -> impl Future<Output = ()> + Send + 'static + use<> {
     let (taint, node) = (
         config.node.startup_taint.clone(),
@@ -23,7 +24,7 @@ pub(super) fn take_off(config: &Config) -> impl Future<Output = ()> + Send + 'st
             (Some(taint), None) => {
                 tracing::warn!(
                     taint,
-                    "node.startup_taint stays on this node: node.kubernetes_node does not say which it is"
+                    "node.startup_taint stays on this node: node.kubernetes_node is not set"
                 );
             }
             (None, _) => {}

@@ -1,5 +1,5 @@
-//! Logs: to stderr or a file, a line an event. [`journal`] makes lines that the journal can sort by weight,
-//! `plain` keeps what others have written from being more than text.
+//! Logging to stderr or a file, one line per event. [`journal`] adds priorities for the journal,
+//! and `plain` escapes untrusted text.
 
 pub mod journal;
 mod plain;
@@ -16,28 +16,29 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
 
-/// Why there is no log. The operator must mend it.
+/// Logging could not be set up. The operator must fix the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// What is to be said cannot be read.
+    /// The filter is invalid.
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// The file cannot be written.
     #[error("log_file: {} cannot be written: {error}", path.display())]
     File {
-        /// Which.
+        /// The log file.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         error: io::Error,
     },
 }
 
-/// The log, which can be told to say more or less.
+/// A handle for changing the log filter.
 #[derive(Debug)]
 pub struct Log(reload::Handle<EnvFilter, Registry>);
 
 impl Log {
-    /// Sets the log up with a filter; `None` is the default. It goes to `file`, or else to stderr. Called once, first.
+    /// Sets up logging to `file`, or else to stderr. A `filter` of `None` selects the default. Call
+    /// this once, at startup.
     ///
     /// # Errors
     /// See [`LogError`]; nothing is logged then.
@@ -78,13 +79,13 @@ impl Log {
             .init();
         for word in log_filter::modules(text) {
             tracing::warn!(
-                "log: {word:?} is no level, and is taken for a module of which everything is logged"
+                "log: {word:?} is no level, so it is treated as a module and logged in full"
             );
         }
         Ok(Self(handle))
     }
 
-    /// Says more or less from now on. A filter that is none changes nothing.
+    /// Replaces the filter. An invalid filter is ignored.
     pub(super) fn set(&self, filter: Option<&str>) {
         if let Ok(filter) = log_filter::parse(filter.unwrap_or_default())
             && let Err(error) = self.0.reload(filter)

@@ -1,4 +1,5 @@
-//! Turns the configuration into the settings of each part. Nothing is decided here; parts know nothing of YAML.
+//! Converts the configuration to each component's settings, so that components do not depend on its
+//! format.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use darter_store as store;
 
 use crate::admin::Access;
 
-/// The cache's settings.
+/// Returns the cache's settings.
 #[must_use]
 pub fn store(config: &Config) -> store::Settings {
     store::Settings {
@@ -24,7 +25,7 @@ pub fn store(config: &Config) -> store::Settings {
     }
 }
 
-/// How fast it may move what the swarm carries.
+/// Returns the rate limits for swarm traffic.
 #[must_use]
 pub fn limits(config: &Config) -> Arc<RateLimits> {
     let Limits {
@@ -35,7 +36,7 @@ pub fn limits(config: &Config) -> Arc<RateLimits> {
     RateLimits::new(download, upload, per_task)
 }
 
-/// Who may use the admin port.
+/// Returns the access rules for the admin port.
 #[must_use]
 pub fn access(config: &Config) -> Access {
     Access {

@@ -1,6 +1,6 @@
-//! Where this node stands: what the configuration says, or else the zone of its Kubernetes node.
+//! Finds this node's zone, from the configuration or else from its Kubernetes node.
 //!
-//! That one may be known late: an agent serves its node before the way to the API server is there.
+//! The latter may arrive late, because the agent starts serving before the API server is reachable.
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -12,10 +12,11 @@ use darter_discovery::{Source, kubernetes};
 use darter_config::Config;
 use darter_exchange::gossip::zone_number;
 
-/// How long the start waits for the zone. The API server answers in less; who tells the others later joins them twice.
+/// How long startup waits for the zone. The API server is normally faster. A node that learns its
+/// zone later has to rejoin.
 pub(super) const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The number of this node's zone; 0 is none. `known` gets its name.
+/// Returns this node's zone number, or 0 for no zone. Stores the zone's name in `known`.
 pub(super) fn find(
     config: &Config,
     known: Arc<OnceLock<String>>,
@@ -37,7 +38,7 @@ pub(super) fn find(
     }
 }
 
-/// The file that says how the API server is reached, if discovery names one.
+/// Returns the kubeconfig named in `discovery`, if any.
 pub(super) fn kubeconfig(config: &Config) -> Option<PathBuf> {
     config.discovery.iter().find_map(|source| match source {
         Source::Kubernetes(query) => query.kubeconfig.clone(),

@@ -1,4 +1,4 @@
-//! Questions to a running agent, by its admin port.
+//! A client for the admin port of a running agent.
 
 mod own;
 
@@ -19,13 +19,13 @@ use tokio::net::TcpStream;
 
 use super::complain;
 
-/// The longest answer: what thousands of members hold.
+/// The response size limit, large enough for the holdings of thousands of members.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Which agent is asked.
+/// The agent to contact.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Agent {
-    /// Where the agent's admin port is.
+    /// The address of the agent's admin port.
     #[arg(
         long,
         value_name = "ADDRESS",
@@ -33,31 +33,32 @@ pub struct Agent {
         default_value = "127.0.0.1:15003"
     )]
     pub admin: SocketAddr,
-    /// The file of `admin.token_file`, where the agent asks for it. That of this machine's own agent is found by its configuration.
+    /// The file with the admin token (`admin.token_file`). For the local agent, the default comes
+    /// from its configuration.
     #[arg(long, value_name = "FILE", env = "DARTER_ADMIN_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
 }
 
 impl Agent {
-    /// What a route says, as data.
+    /// Fetches a route as JSON.
     pub(super) async fn get(&self, path: &str) -> anyhow::Result<Value> {
         let (status, answer) = self.ask(Method::GET, path, &Value::Null).await?;
         if status == StatusCode::FORBIDDEN {
             bail!(
-                "the agent at {} refuses: {}",
+                "the agent at {} refused the request: {}",
                 self.admin,
                 plain(String::from_utf8_lossy(&answer).trim())
             );
         }
         if !status.is_success() {
-            bail!("{path} was answered with {status}: is this agent of an earlier version?");
+            bail!("{path} returned {status}; the agent may be an older version");
         }
         self.read(&answer)
     }
 
     fn read(&self, answer: &[u8]) -> anyhow::Result<Value> {
         serde_json::from_slice(answer)
-            .with_context(|| format!("{} is no agent's admin port", self.admin))
+            .with_context(|| format!("{} is not the admin port of an agent", self.admin))
     }
 
     pub(super) async fn call(
@@ -75,7 +76,7 @@ impl Agent {
         Ok((status, answer))
     }
 
-    /// What a route says, as text.
+    /// Fetches a route as text.
     pub(super) async fn text(&self, path: &str) -> anyhow::Result<String> {
         let (_, answer) = self.ask(Method::GET, path, &Value::Null).await?;
         Ok(String::from_utf8_lossy(&answer).into_owned())
@@ -96,7 +97,7 @@ impl Agent {
             static SAID: Once = Once::new();
             SAID.call_once(|| {
                 complain(&format!(
-                    "the admin token goes to {} unencrypted",
+                    "sending the admin token to {} unencrypted",
                     self.admin.ip()
                 ))
             });
@@ -111,7 +112,8 @@ impl Agent {
         let (status, answer) = (answer.status(), answer.into_body());
         if status == StatusCode::UNAUTHORIZED {
             bail!(
-                "the agent at {} asks for the token in its admin.token_file: name that file with --token-file",
+                "the agent at {} requires the token from its admin.token_file; pass that file with \
+                 --token-file",
                 self.admin
             );
         }

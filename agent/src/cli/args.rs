@@ -1,4 +1,4 @@
-//! What can be asked for.
+//! The commands and their arguments.
 
 use std::path::PathBuf;
 
@@ -15,84 +15,86 @@ use super::preheat::PreheatArgs;
 use super::status::{ListArgs, StatusArgs};
 use super::why::WhyArgs;
 
-/// Where an agent's configuration is unless it is said.
+/// The default path of the agent's configuration.
 pub(super) const CONFIG_FILE: &str = "/etc/darter/config.yaml";
 
-/// Fewest agents of a demo: with fewer than two there is nobody to share with.
+/// The minimum number of agents in a demo. Sharing takes at least two.
 const DEMO_AGENTS_MIN: i64 = 2;
 
-/// Most agents of a demo, each a process of its own on one machine.
+/// The maximum number of agents in a demo. Each is a process on the same machine.
 const DEMO_AGENTS_MAX: i64 = 64;
 
-/// Least size of a demo's image that is taken as a number of bytes: there is no smaller layer worth a demonstration.
+/// The smallest demo image size accepted without a unit. Smaller images are not worth a demo.
 const DEMO_BYTES_MIN: u64 = 1024 * 1024;
 
-/// Ten years, as in Dragonfly v1: this CA is bound to one node and its hosts, and nobody renews it in time.
+/// Ten years, as in Dragonfly v1. The CA is bound to one node and its hosts, and is unlikely to be
+/// renewed in time.
 const CA_DAYS: u32 = 3650;
 
-/// Most days of a CA: beyond a century somebody mistyped.
+/// The longest validity of a CA. More than a century is assumed to be a typo.
 const CA_DAYS_MAX: i64 = 36_500;
 
-/// Nodes that pull the same image fetch each piece from the registry once between them.
+/// Share image pulls between nodes, so that the cluster fetches each piece from the registry once.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "darter", version)]
 pub struct Args {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// The top-level commands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Run the node agent in the foreground, with logs to stderr.
+    /// Run the node agent in the foreground, logging to stderr.
     Agent(AgentArgs),
-    /// Get a file over HTTP, through this machine's agent where there is one.
+    /// Download a file over HTTP, through the local agent if there is one.
     Get(Box<GetArgs>),
-    /// Run a registry and some agents on loopback, pull through each, and show what came from where.
+    /// Start a registry and some agents on loopback, pull through each, and show where the data
+    /// came from.
     Demo(DemoArgs),
-    /// Make the CA that the agent signs certificates of hijacked hosts with.
+    /// Create the CA that signs certificates for hijacked hosts.
     GenCa(GenCaArgs),
     /// Print a new cluster secret: one line, 32 random bytes in base64.
     Secret,
-    /// Print the defaults, check a file, or import one of Dragonfly v1.
+    /// Print the default configuration, check a file, or import one from Dragonfly v1.
     Config {
-        /// Which of them.
+        /// The subcommand to run.
         #[command(subcommand)]
         command: ConfigCommand,
     },
-    /// Make this node's container runtime pull through its agent.
+    /// Configure this node's container runtime to pull through the agent.
     Node {
-        /// What to do.
+        /// The subcommand to run.
         #[command(subcommand)]
         command: NodeCommand,
     },
-    /// Do what a pod needs besides the agent: the image has no other program.
+    /// Run helper commands for pods, whose image contains no other program.
     Pod {
-        /// What to do.
+        /// The subcommand to run.
         #[command(subcommand)]
         command: PodCommand,
     },
-    /// Say whether this node's agent works, what it spared the registry, and how the last pulls went.
+    /// Show the agent's health, the registry traffic it saved, and recent pulls.
     Status(StatusArgs),
-    /// List the members of the cluster, and what each gave this node.
+    /// List the cluster's members and the bytes received from each.
     Peers(ListArgs),
-    /// List what is in this node's cache, and where it came from.
+    /// List the contents of this node's cache and where they came from.
     Tasks(ListArgs),
-    /// Say where the bytes of an image came from, and why the registry was asked.
+    /// Explain where an image's bytes came from and why the registry was used.
     Why(WhyArgs),
-    /// Have this node's agent fetch an image or a file before anybody asks for it.
+    /// Fetch an image or a file into the cache ahead of time.
     Preheat(PreheatArgs),
-    /// List the images that the nodes of the cluster have and keep.
+    /// List the images that are cached or kept in the cluster.
     Images(ImagesArgs),
-    /// Have the cluster ask the registry anew what an image's tag means.
+    /// Make the cluster resolve an image's tag at the registry again.
     Forget(ForgetArgs),
-    /// Print what has a shell complete darter's commands: source <(darter completion bash).
+    /// Print a shell completion script: source <(darter completion bash).
     Completion {
-        /// For which shell.
+        /// The shell to generate the script for.
         shell: Shell,
     },
-    /// Print the manual's page: darter manual | man -l -.
+    /// Print the man page: darter manual | man -l -.
     Manual,
     /// Print the version.
     Version,
@@ -109,10 +111,10 @@ pub struct AgentArgs {
 /// Arguments of `darter demo`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DemoArgs {
-    /// How many agents pull.
+    /// The number of agents.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(DEMO_AGENTS_MIN..=DEMO_AGENTS_MAX))]
     pub agents: u16,
-    /// Size of the image, as in 200MiB. Its layers keep their proportions.
+    /// The image size, such as 200MiB. Layers are scaled proportionally.
     #[arg(long = "size", value_name = "SIZE", value_parser = demo_size)]
     pub size_bytes: Option<u64>,
     /// Print one JSON object as the last line.
@@ -126,66 +128,68 @@ pub struct DemoArgs {
 /// Arguments of `darter gen-ca`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct GenCaArgs {
-    /// The folder for ca.crt and ca.key; made if it is not there.
+    /// The directory for ca.crt and ca.key, created if missing.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
-    /// The only hosts that the CA is good for, as in hijack.hosts: names, *.suffix, addresses. Ports are ignored.
+    /// The hosts that the CA is restricted to, as in hijack.hosts: names, *.suffix or addresses.
+    /// Ports are ignored.
     #[arg(long, value_name = "H,...", value_delimiter = ',', required = true, value_parser = host)]
     pub hosts: Vec<HostPattern>,
-    /// How long it is valid, in days.
+    /// The validity period in days.
     #[arg(long, value_name = "N", default_value_t = CA_DAYS, value_parser = clap::value_parser!(u32).range(1..=CA_DAYS_MAX))]
     pub days: u32,
-    /// Replace a CA that is there already; what it signed is then worthless.
+    /// Replace an existing CA. This invalidates the certificates that it signed.
     #[arg(long)]
     pub overwrite: bool,
 }
 
-/// What `darter config` can do.
+/// The subcommands of `darter config`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Print every key with its default and the reason for it, as a file to start from.
+    /// Print a starter file with every key, its default and an explanation.
     Default,
-    /// Say OK, or everything that is wrong with a file, with line and column.
+    /// Check a file, and print OK or every problem with its line and column.
     Check {
-        /// The file.
+        /// The configuration file.
         #[arg(value_name = "FILE", env = "DARTER_CONFIG", default_value = CONFIG_FILE)]
         file: PathBuf,
-        /// Check it for another machine: the files and addresses that it names are not looked at.
+        /// Check for another machine: do not verify the files and addresses that it refers to.
         #[arg(long)]
         offline: bool,
-        /// Print what is in force instead of OK: every key with its value and where that was given, the environment included.
+        /// Print the effective configuration instead of OK: every key, its value and its source,
+        /// including the environment.
         #[arg(long, conflicts_with = "offline")]
         show: bool,
     },
-    /// Turn a dfdaemon.yml of Dragonfly v1 into a configuration, and say on stderr what could not come along. Run it on
-    /// the node that it is for, or with --offline: the files and addresses that it names are looked at.
+    /// Convert a Dragonfly v1 dfdaemon.yml, and list unsupported settings on stderr. The files and
+    /// addresses that it refers to are verified, so run this on the target node or use --offline.
     Import {
-        /// The dfdaemon.yml.
+        /// The dfdaemon.yml to convert.
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Where to write it; stdout unless told.
+        /// Write to this file instead of stdout.
         #[arg(long, value_name = "FILE")]
         output: Option<PathBuf>,
-        /// Replace that file if it is there already.
+        /// Replace the output file if it exists.
         #[arg(long, requires = "output")]
         overwrite: bool,
-        /// Import it for another machine: the files and addresses that it names are not looked at.
+        /// Import for another machine: do not verify the files and addresses that it refers to.
         #[arg(long)]
         offline: bool,
     },
 }
 
-/// A host of a list, whose commas may have blanks beside them.
+/// Parses one host of a comma-separated list, ignoring surrounding spaces.
 fn host(text: &str) -> Result<HostPattern, &'static str> {
     text.trim().parse()
 }
 
-/// The size of an image. A small number without a unit is one whose unit was forgotten.
+/// Parses an image size. A small number without a unit is assumed to be a mistake.
 fn demo_size(text: &str) -> Result<u64, String> {
     match scalar::size(text)? {
-        0 => Err("an image has some bytes".to_owned()),
+        0 => Err("the size must not be zero".to_owned()),
         bytes if bytes < DEMO_BYTES_MIN && text.parse() == Ok(bytes) => Err(format!(
-            "'{text}' is {text} bytes: {text}MiB, or {text}B if that is meant"
+            "'{text}' is {text} bytes: write {text}MiB, or {text}B if you mean bytes"
         )),
         bytes => Ok(bytes),
     }

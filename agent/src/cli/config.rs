@@ -8,10 +8,11 @@ use darter_config::{Config, Offline, defaults, dfdaemon};
 use super::args::ConfigCommand;
 use super::{complain, fail, file, print, refuse};
 
-/// What is said of a good file.
+/// The output for a valid file.
 const OK: &str = "OK";
 
-/// Does what was asked for. The environment counts as it does for an agent; a file with problems is exit code 2.
+/// Runs the command. The environment applies as it does for an agent. An invalid file results in
+/// exit code 2.
 #[must_use]
 pub fn run(command: &ConfigCommand) -> ExitCode {
     match command {
@@ -43,7 +44,7 @@ fn check_offline(file: &Path) -> ExitCode {
     match Config::check_offline(file, variables()) {
         Ok(Offline { warnings, unseen }) => {
             if !unseen.is_empty() {
-                complain(&format!("not looked at: {}", unseen.join(", ")));
+                complain(&format!("not checked: {}", unseen.join(", ")));
             }
             accept(&warnings, OK)
         }
@@ -51,7 +52,7 @@ fn check_offline(file: &Path) -> ExitCode {
     }
 }
 
-/// A configuration without problems.
+/// Reports a valid configuration and its warnings.
 fn accept(warnings: &[String], said: &str) -> ExitCode {
     warnings
         .iter()
@@ -59,8 +60,8 @@ fn accept(warnings: &[String], said: &str) -> ExitCode {
     print(said)
 }
 
-/// Turns a `dfdaemon.yml` of Dragonfly v1 into a configuration, on stdout or as `output`, and tells on stderr what could
-/// not come along. If the file is broken, nothing is written.
+/// Converts a Dragonfly v1 `dfdaemon.yml` and writes the result to stdout or `output`. Lists
+/// unsupported settings on stderr. Writes nothing if the file is invalid.
 fn import(from: &Path, output: Option<&Path>, overwrite: bool, offline: bool) -> ExitCode {
     let imported = match dfdaemon::load(from, offline) {
         Ok(imported) => imported,
@@ -76,7 +77,8 @@ fn import(from: &Path, output: Option<&Path>, overwrite: bool, offline: bool) ->
     }
 }
 
-/// The environment. A variable that is not UTF-8 is none of ours, or a problem when its name is.
+/// Returns the environment. Names that are not UTF-8 are skipped. Such values are converted
+/// lossily.
 pub fn variables() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| {
         Some((
@@ -94,7 +96,7 @@ mod tests {
     #[test]
     fn a_file_with_problems_has_an_exit_code_of_its_own() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        // Exit codes can be compared by what they print only.
+        // Exit codes can only be compared by their debug output.
         let check = |text: &str| {
             std::fs::write(file.path(), text).unwrap();
             format!("{:?}", check(file.path(), false))

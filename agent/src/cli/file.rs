@@ -1,4 +1,4 @@
-//! Writing a file as a whole or not at all.
+//! Atomic file writes.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
@@ -8,21 +8,21 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use tempfile::NamedTempFile;
 
-/// Everybody may read what holds no secret.
+/// The mode of files without secrets.
 pub(super) const PUBLIC_MODE: u32 = 0o644;
 
-/// Writes a file under another name and renames it when it is on the disk. Never readable by more than `mode` says, not
-/// even for a moment.
+/// Writes to a temporary file, syncs it and renames it. The file is never more widely readable than
+/// `mode` allows.
 ///
 /// # Errors
-/// With [`io::ErrorKind::AlreadyExists`] if it is there and not to be replaced, else whatever the system says. What was
-/// there before is still there.
+/// Returns [`io::ErrorKind::AlreadyExists`] if the file exists and `overwrite` is false, or any
+/// other I/O error. An existing file is left intact.
 pub(super) fn write(path: &Path, text: &str, mode: u32, overwrite: bool) -> io::Result<()> {
     let folder = path
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
-    // Made with mode 0600 by the library.
+    // `tempfile` creates it with mode 0600.
     let mut file = NamedTempFile::new_in(folder)?;
     file.write_all(text.as_bytes())?;
     file.as_file()
@@ -34,11 +34,11 @@ pub(super) fn write(path: &Path, text: &str, mode: u32, overwrite: bool) -> io::
         file.persist_noclobber(path)
     }
     .map_err(|error| error.error)?;
-    // The new name is on the disk only with its folder.
+    // The rename is only durable once the directory is synced.
     File::open(folder)?.sync_all()
 }
 
-/// The same for a file that somebody has asked for, who is told what to do if it is there already.
+/// Writes a file that the user requested. If it exists, the error suggests `--overwrite`.
 pub(super) fn create(path: &Path, text: &str, mode: u32, overwrite: bool) -> anyhow::Result<()> {
     match write(path, text, mode, overwrite) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

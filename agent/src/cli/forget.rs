@@ -1,4 +1,4 @@
-//! `darter forget`: has the cluster ask a registry anew what a tag means.
+//! `darter forget`: makes the cluster resolve a tag at the registry again.
 
 use anyhow::{Context as _, bail};
 use http::Method;
@@ -10,23 +10,23 @@ use super::{preheat, print};
 /// Arguments of `darter forget`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ForgetArgs {
-    /// An image with its tag, as docker names it.
+    /// A tagged image, written as for docker.
     #[arg(value_name = "IMAGE")]
     pub image: String,
-    /// Which agent.
+    /// The agent to contact.
     #[command(flatten)]
     pub agent: Agent,
 }
 
-/// Forgets a tag that was overwritten past the agents.
+/// Forgets a tag that was overwritten by a push that bypassed the agents.
 ///
 /// # Errors
-/// If the image has no tag, or the agent cannot be asked.
+/// Fails if the image has no tag or the request to the agent fails.
 pub async fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
     let name = preheat::full_name(&args.image);
     let name = name.with_context(|| {
         format!(
-            "'{}' is no image with a tag; what a digest means never changes",
+            "'{}' is not a tagged image; a digest always refers to the same content",
             args.image
         )
     })?;
@@ -39,11 +39,11 @@ pub async fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
         )
         .await?;
     if !status.is_success() {
-        bail!("the agent does not forget {name}: {status}");
+        bail!("the agent did not forget {name}: {status}");
     }
-    // It is done, whether or not somebody reads that.
+    // The command has succeeded even if stdout is closed.
     let _ = print(&format!(
-        "{name} is forgotten: the next who pulls it has the registry asked"
+        "{name} is forgotten: the next pull resolves it at the registry"
     ));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `darter images`: lists the images that the nodes of the cluster have, and releases kept ones.
+//! `darter images`: lists the images in the cluster and releases kept ones.
 
 use std::process::ExitCode;
 
@@ -13,10 +13,10 @@ use super::{complain, preheat, print};
 /// Arguments of `darter images`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ImagesArgs {
-    /// Stop keeping this image. It stays in the caches until they need the room.
+    /// Stop keeping this image. It stays cached until the space is needed.
     #[arg(long, value_name = "IMAGE", conflicts_with = "json")]
     pub release: Option<String>,
-    /// Which agent, and in which form.
+    /// The agent to contact and the output format.
     #[command(flatten)]
     pub list: ListArgs,
 }
@@ -24,7 +24,7 @@ pub struct ImagesArgs {
 /// Prints the images, or releases one.
 ///
 /// # Errors
-/// If the agent cannot be asked, or no node keeps the image that is to be released.
+/// Fails if the request to the agent fails or no node keeps the image to release.
 pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
     let agent = &args.list.agent;
     let listing = agent.get("/api/v1/images").await?;

@@ -1,7 +1,8 @@
-//! `darter gen-ca` and `darter secret`: the two things that must be random.
+//! `darter gen-ca` and `darter secret`: generate key material.
 //!
-//! The CA signs leaves for hijacked hosts on one node. It is good for those hosts alone, critically so: whoever steals
-//! it from a node can read what that node pulls from them, and nothing else of anybody.
+//! The CA signs leaf certificates for hijacked hosts on one node. Critical name constraints
+//! restrict it to those hosts. A stolen CA therefore only exposes that node's pulls from those
+//! hosts.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,26 +21,26 @@ use rcgen::{
 use super::args::GenCaArgs;
 use super::file;
 
-/// Name of the certificate's file.
+/// The file name of the certificate.
 pub const CERT_FILE: &str = "ca.crt";
 
-/// Name of the key's file.
+/// The file name of the key.
 pub const KEY_FILE: &str = "ca.key";
 
-/// Random bytes of a secret: what an AES-256 key is worth.
+/// The length of a secret, the same as an AES-256 key.
 const SECRET_BYTES: usize = 32;
 
-/// How far the validity of a CA begins in the past: clocks of a data centre differ, and so do time zones set wrongly.
+/// How far a CA's validity is backdated, to allow for clock skew and wrong time zones.
 const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Only its owner may read a key.
 const KEY_MODE: u32 = 0o600;
 
-/// Makes a CA in a folder: `ca.crt`, and `ca.key` that only its owner can read.
+/// Creates `ca.crt` and `ca.key` in a directory. Only the owner can read the key.
 ///
 /// # Errors
-/// If there is one already and it is not to be replaced, or a file cannot be written. Nothing was replaced then; a key without its
-/// certificate may be left where one was to be.
+/// Fails if a CA exists and `--overwrite` is not set, or if a file cannot be written. If only the
+/// certificate cannot be written, the new key is removed.
 pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
     let (cert, key) = (args.out.join(CERT_FILE), args.out.join(KEY_FILE));
     fs::create_dir_all(&args.out)
@@ -51,31 +52,32 @@ pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
     {
         let there = there.display();
         bail!(
-            "{there} exists already; --overwrite replaces it, and what it signed is worthless then"
+            "{there} exists already; --overwrite replaces it and invalidates the certificates that \
+             it signed"
         );
     }
     let authority = authority(&args.hosts, args.days, &host::name(), SystemTime::now());
-    let (cert_pem, key_pem) = authority.context("cannot make the certificate")?;
+    let (cert_pem, key_pem) = authority.context("cannot create the certificate")?;
     file::create(&key, &key_pem, KEY_MODE, args.overwrite)?;
     file::create(&cert, &cert_pem, file::PUBLIC_MODE, args.overwrite).inspect_err(|_| {
-        // Without its certificate the key is of no use, and it would be in the way of the next attempt.
+        // The key is useless without its certificate and would block the next attempt.
         let _ = fs::remove_file(&key);
     })
 }
 
-/// A cluster secret as it stands in a secret file.
+/// Generates a cluster secret in the format of a secret file.
 ///
 /// # Errors
-/// If the system gives no random bytes.
+/// Fails if the system's random number generator fails.
 pub fn secret() -> anyhow::Result<String> {
     let mut bytes = [0; SECRET_BYTES];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| anyhow!("the system gives no random bytes"))?;
+        .map_err(|_| anyhow!("the system's random number generator failed"))?;
     Ok(STANDARD.encode(bytes))
 }
 
-/// A CA for `hosts` on `node`, certificate and key in PEM.
+/// Generates a CA for `hosts` on `node`. Returns the certificate and the key as PEM.
 fn authority(
     hosts: &[HostPattern],
     days: u32,
@@ -89,11 +91,11 @@ fn authority(
     params.not_before = epoch + now.saturating_sub(BACKDATED);
     params.not_after = epoch + now + Duration::from_secs(u64::from(days) * 24 * 60 * 60);
     params.distinguished_name = DistinguishedName::new();
-    // The node's name tells the CAs of a cluster apart in a trust store.
+    // The node name distinguishes a cluster's CAs in a trust store.
     params
         .distinguished_name
         .push(DnType::CommonName, format!("darter CA of {node}"));
-    // Leaves only: an intermediate under it could be handed around.
+    // Sign leaves only, because an intermediate CA could be passed on.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.name_constraints = Some(constraints(hosts));
@@ -101,10 +103,10 @@ fn authority(
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
-/// Name constraints that permit `hosts` and nothing else; they are always critical.
+/// Returns name constraints that permit only `hosts`. They are always critical.
 ///
-/// A kind of name that no permitted subtree speaks of is not constrained at all (RFC 5280 section 4.2.1.10), so the
-/// kind that none of the hosts is of is excluded as a whole.
+/// A name type without a permitted subtree is unconstrained (RFC 5280 section 4.2.1.10). Any type
+/// that `hosts` does not use is therefore excluded entirely.
 fn constraints(hosts: &[HostPattern]) -> NameConstraints {
     let mut permitted = Vec::new();
     let (mut names, mut addresses) = (false, false);
@@ -120,7 +122,7 @@ fn constraints(hosts: &[HostPattern]) -> NameConstraints {
             }
             Err(_) => {
                 names = true;
-                // A name stands for itself and everything below; there is no narrower constraint.
+                // A name also covers its subdomains. No narrower constraint exists.
                 GeneralSubtree::DnsName(host.clone())
             }
         };

@@ -1,4 +1,4 @@
-//! What shells and `man` are told of the command line: all of it follows from the arguments' own descriptions.
+//! Shell completions and the man page, generated from the argument definitions.
 
 use std::process::ExitCode;
 
@@ -8,7 +8,7 @@ use clap_mangen::Man;
 
 use super::{fail, print};
 
-/// Prints a shell's completions of `command`.
+/// Prints the completion script of `command` for a shell.
 #[must_use]
 pub fn completion(shell: Shell, mut command: Command) -> ExitCode {
     let mut script = Vec::new();
@@ -16,15 +16,15 @@ pub fn completion(shell: Shell, mut command: Command) -> ExitCode {
     print(String::from_utf8_lossy(&script).trim_end())
 }
 
-/// Prints a page for `command` and each of its subcommands, one after the other.
+/// Prints a man page for `command` and for each of its subcommands.
 #[must_use]
 pub fn manual(mut command: Command) -> ExitCode {
-    // Gives subcommands their whole names.
+    // This gives subcommands their full names.
     command.build();
     let mut page = Vec::new();
     match render(command, &mut page) {
         Ok(()) => print(String::from_utf8_lossy(&page).trim_end()),
-        Err(error) => fail(&format!("the manual cannot be written: {error}")),
+        Err(error) => fail(&format!("cannot write the manual: {error}")),
     }
 }
 

@@ -1,10 +1,10 @@
-//! `darter node configure`: the files with which a container runtime pulls through this node's agent.
+//! `darter node configure`: writes the files that make a container runtime pull through the agent.
 //!
-//! In this order: what the files should say (`containerd`, `docker`, `crio`; they read what is there and refuse
-//! where it would have to go), whether the agent can do what they promise (`probe`), and only then the writing, with a
-//! record of what was there before (`record`), so that it can be undone to the byte.
+//! There are three steps. `containerd`, `docker` or `crio` plans the files, and refuses if existing
+//! settings would be lost. `probe` checks that the agent works. `record` saves the old contents and
+//! writes the files, so that the change can be undone exactly.
 //!
-//! Not here: restarting a runtime. That ends containers on some hosts, so it is said and left to the operator.
+//! Restarting the runtime is left to the operator, because it stops containers on some hosts.
 
 pub mod args;
 mod containerd;
@@ -32,18 +32,19 @@ use super::{complain, file, print};
 use args::{NodeConfigureArgs, Runtime};
 use record::{Record, Root};
 
-/// A file as it should be.
+/// The desired state of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Wanted {
     path: PathBuf,
     text: String,
-    /// Whether `text` keeps what is there now. If not, a file of somebody else is in the way.
+    /// Whether `text` preserves the existing content. Otherwise an existing foreign file is a
+    /// conflict.
     merged: bool,
-    /// Whether it is a link, and `text` where it leads.
+    /// Whether this is a symlink whose target is `text`.
     link: bool,
-    /// The permissions, if the file is new.
+    /// The permissions for a new file.
     mode: u32,
-    /// Whether it is not there yet as it should be; see [`Record::compare`].
+    /// Whether the file needs to be written; see [`Record::compare`].
     changed: bool,
 }
 
@@ -60,9 +61,9 @@ impl Wanted {
         }
     }
 
-    /// A link to another path of the host.
+    /// A symlink to another path on the host.
     fn link(path: PathBuf, to: &Path) -> Self {
-        // Relative, so that it holds below another root as well.
+        // The link is relative so that it also works below another root.
         let up = path.components().skip(2).map(|_| "../").collect::<String>();
         let to = format!("{up}{}", to.display().to_string().trim_start_matches('/'));
         Self {
@@ -71,7 +72,7 @@ impl Wanted {
         }
     }
 
-    /// A file that others have a part in, which `text` keeps.
+    /// A shared file whose existing content `text` preserves.
     fn merged(path: impl Into<PathBuf>, text: String, mode: u32) -> Self {
         Self {
             merged: true,
@@ -81,19 +82,19 @@ impl Wanted {
     }
 }
 
-/// What a runtime needs.
+/// The changes that a runtime needs.
 #[derive(Debug, Default)]
 struct Plan {
     files: Vec<Wanted>,
-    /// Registries that stay as they are, which `notes` explains.
+    /// Registries that are skipped. `notes` explains why.
     left_out: Vec<HostPort>,
-    /// What the operator has to know or to do.
+    /// Messages for the operator.
     notes: Vec<String>,
-    /// What has to be done for the files to take effect, where it is not the usual.
+    /// The steps that make the files take effect, if they differ from the usual ones.
     effect: Option<String>,
 }
 
-/// What a runtime is to be told: the agent as its clients see it, and whose images it is asked for.
+/// The inputs of a plan: the agent as its clients see it, and the registries to configure.
 struct Setup<'a> {
     args: &'a NodeConfigureArgs,
     root: Root,
@@ -117,7 +118,7 @@ impl<'a> Setup<'a> {
         local(self.config.proxy.listen)
     }
 
-    /// The certificate that the agent serves TLS with, if it does.
+    /// Returns the certificate of the agent's proxy, if it serves TLS.
     fn tls_cert(&self) -> Option<&Path> {
         self.config
             .proxy
@@ -139,7 +140,7 @@ impl<'a> Setup<'a> {
     }
 }
 
-/// The address under which a listener is reached from its own host.
+/// Returns the address at which local clients reach a listener.
 fn local(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -149,10 +150,10 @@ fn local(listen: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, listen.port())
 }
 
-/// Configures a runtime, or undoes that, and says what became of each file.
+/// Configures a runtime or undoes that, and reports the outcome for each file.
 ///
 /// # Errors
-/// If something was refused or cannot be read or written. Some files may be written already: `--undo` takes them back.
+/// Fails on a conflict or an I/O error. Some files may already be written; `--undo` restores them.
 pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     if args.undo {
         let root = Root::new(&args.root);
@@ -164,21 +165,21 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
         );
     }
     let config = Config::load(&args.config, super::config::variables())
-        .map_err(|problems| anyhow!("the agent's configuration cannot be used\n{problems}"))?;
+        .map_err(|problems| anyhow!("the agent's configuration is invalid\n{problems}"))?;
     let mut setup = Setup::new(args, config)?;
     if args.pull.is_some() && !setup.root.is_host() {
-        bail!("--pull asks a runtime of this host, and --root names the files of another");
+        bail!("--pull uses this host's runtime, so it cannot be combined with --root");
     }
     let (mut plan, mut record) = prepare(&mut setup)?;
     let changes = plan.files.iter().any(|file| file.changed);
     if changes && args.force {
         complain(
-            "WARNING: --force: not tried whether the agent delivers; if it does not, pulls may fail",
+            "WARNING: --force skips the probe; pulls may fail if the agent does not work",
         );
     } else if changes || args.probe.is_some() {
         let others = probe::run(&setup).await;
         let others = others
-            .context("the probe failed, so nothing was written (--force writes all the same)")?;
+            .context("the probe failed, so nothing was written (--force writes anyway)")?;
         if !others.is_empty() {
             setup
                 .registries
@@ -193,7 +194,7 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     trial::run(&setup).await
 }
 
-/// What a runtime needs, compared with what is there. Registries that are left out are no longer among those that are meant.
+/// Plans the files and compares them with the disk. Removes skipped registries from `setup`.
 fn prepare(setup: &mut Setup<'_>) -> anyhow::Result<(Plan, Record)> {
     let mut plan = plan(setup)?;
     setup
@@ -204,7 +205,6 @@ fn prepare(setup: &mut Setup<'_>) -> anyhow::Result<(Plan, Record)> {
     Ok((plan, record))
 }
 
-/// What a runtime needs.
 fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     let args = setup.args;
     for (option, given, runtime) in [
@@ -216,7 +216,7 @@ fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         ("--no-proxy", !args.no_proxy.is_empty(), Runtime::Docker),
     ] {
         if given && args.runtime != runtime {
-            bail!("{option} goes with --runtime {}", args::name(&runtime));
+            bail!("{option} requires --runtime {}", args::name(&runtime));
         }
     }
     match args.runtime {
@@ -226,7 +226,7 @@ fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     }
 }
 
-/// Says what became of each file, and what is left to do: `effect`, or what is usual.
+/// Prints the outcome for each file, then `effect` or the usual next step.
 fn report(
     root: &Root,
     runtime: Runtime,
@@ -240,14 +240,15 @@ fn report(
     let told = effect.map_or_else(|| restart::told(root, runtime, &files), Ok)?;
     let before = done.iter().all(|(_, done)| *done == "unchanged");
     let told = match told.strip_prefix(restart::TO_TAKE_EFFECT) {
-        Some(how) if before => format!("unless that was done before: {how}"),
+        Some(how) if before => format!("if you have not done so already: {how}"),
         _ => told,
     };
     let _ = print(&told);
     Ok(())
 }
 
-/// The registries that are meant: those asked for, or those of the agent's configuration; without repetition.
+/// Returns the registries to configure, without duplicates. They come from the arguments, or else
+/// from the agent's configuration.
 fn registries(
     args: &NodeConfigureArgs,
     root: &Root,
@@ -281,7 +282,7 @@ fn registries(
             .map(|mirror| mirror.registry)
             .collect(),
         ([], Runtime::Containerd) => {
-            // The hub is the default, which is no word of somebody who wants it asked through the agent.
+            // Docker Hub is only the default, so it does not count unless the operator set it.
             let mirrored = mirrored().filter(|_| config.is_given("registry_mirror.remote"));
             config
                 .registries
@@ -305,19 +306,22 @@ fn registries(
         }
         bail!(match args.runtime {
             Runtime::Containerd =>
-                "the agent's configuration names no registry: --registry names one",
+                "the agent's configuration names no registry; pass one with --registry",
             Runtime::Docker =>
-                "hijack.hosts in the agent's configuration names no registry: docker needs it there",
+                "hijack.hosts in the agent's configuration names no registry; docker requires it \
+                 there",
             Runtime::Crio => {
-                "CRI-O and podman do not say which registry they mean: set registry_mirror.remote in the agent's configuration \
-                 to it, and registry_mirror.listeners for others"
+                "CRI-O and podman do not name the registry in their requests: set \
+                 registry_mirror.remote in the agent's configuration, and \
+                 registry_mirror.listeners for additional registries"
             }
         });
     }
     Ok(found)
 }
 
-/// A registry's name as it stands in references of images. Safe as the name of a folder: it has no slash, and is no dot.
+/// Returns a registry's name as used in image references. It is a safe directory name: it contains
+/// no slash and is not a dot.
 fn reference(host: &HostPort) -> String {
     match (HUB.contains(&host.host.as_str()), host.port) {
         (true, None | Some(443)) => HUB[0].to_owned(),
@@ -326,7 +330,7 @@ fn reference(host: &HostPort) -> String {
     }
 }
 
-/// Whether two names mean the same registry.
+/// Returns whether two names refer to the same registry.
 fn same_registry(a: &HostPort, b: &HostPort) -> bool {
     let name = |host: &HostPort| {
         reference(&HostPort {
@@ -337,7 +341,7 @@ fn same_registry(a: &HostPort, b: &HostPort) -> bool {
     name(a) == name(b)
 }
 
-/// The URL of a registry.
+/// Returns the URL of a registry.
 fn server(host: &HostPort, config: &Config) -> String {
     let plain = config
         .registries
@@ -350,14 +354,14 @@ fn server(host: &HostPort, config: &Config) -> String {
     format!("{}://{name}", if plain { "http" } else { "https" })
 }
 
-/// The text of a certificate of the agent's.
+/// Reads one of the agent's certificates.
 fn certificate(path: &Path) -> anyhow::Result<String> {
     std::fs::read_to_string(path).with_context(|| path.display().to_string())
 }
 
-/// A TOML document; nothing is an empty one.
+/// Parses a TOML document. A missing file counts as empty.
 fn toml(path: &Path, text: Option<&str>) -> anyhow::Result<toml_edit::DocumentMut> {
     text.unwrap_or_default()
         .parse()
-        .with_context(|| format!("{} is not TOML, so it is left alone", path.display()))
+        .with_context(|| format!("{} is not TOML, so it was left unchanged", path.display()))
 }

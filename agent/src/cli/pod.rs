@@ -1,4 +1,4 @@
-//! What a pod runs besides the agent. The agent's image has no shell and no other program, so this one does it.
+//! Helper commands for pods. The agent's image has no shell and no other program.
 
 mod containerd;
 pub mod install;
@@ -18,48 +18,48 @@ use tokio::time::timeout;
 use super::complain;
 use containerd::ContainerdArgs;
 
-/// How long all nodes may take. Helm waits for five minutes.
+/// The timeout for all nodes together. Helm waits for five minutes.
 const FINISH_MAX: Duration = Duration::from_secs(120);
 
-/// What the agent asks of its cache's folder.
+/// The mode that the agent requires for its cache directory.
 const CACHE_MODE: u32 = 0o700;
 
-/// What `darter pod` can do.
+/// The subcommands of `darter pod`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum PodCommand {
-    /// Give a cache to the user that the agent runs as, with all that is in it. What fails is told and is no failure: the agent
-    /// runs without a cache as well.
+    /// Recursively change the cache's owner to the agent's user. Errors are only reported, because
+    /// the agent can run without a cache.
     Chown {
-        /// The user and the group, as numbers.
+        /// The numeric user and group IDs.
         #[arg(value_name = "UID:GID", value_parser = owner)]
         owner: (u32, u32),
-        /// The cache.
+        /// The cache directory.
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
-    /// Tell the node's containerd of the agent, as `darter node configure` does. What fails is told and is no failure: the agent
-    /// runs all the same.
+    /// Point the node's containerd at the agent, like `darter node configure`. Errors are only
+    /// reported, so that the agent still starts.
     Containerd(ContainerdArgs),
-    /// Wait until a DaemonSet in this namespace is ready on all nodes, and delete it.
+    /// Wait until a DaemonSet in this namespace is ready on all nodes, then delete it.
     Finish {
-        /// Its name.
+        /// The name of the DaemonSet.
         #[arg(value_name = "DAEMONSET")]
         name: String,
     },
-    /// Do nothing until told to end, so that the node keeps the image.
+    /// Sleep until terminated, so that the node keeps the image.
     Pause,
 }
 
-/// Does what is asked for.
+/// Runs the command.
 ///
 /// # Errors
-/// If signals cannot be waited for, or the DaemonSet is not ready in time.
+/// Fails if the signal handler cannot be installed or the DaemonSet is not ready in time.
 pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
     match command {
         PodCommand::Chown { owner, directory } => {
             if let Err(error) = chown(*owner, directory) {
                 complain(&format!(
-                    "{}: {error}; the agent may have to do without a cache",
+                    "{}: {error}; the agent may have to run without a cache",
                     directory.display()
                 ));
             }
@@ -69,8 +69,9 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
             let finished = timeout(FINISH_MAX, kubernetes::finish(name)).await;
             finished.map_err(|_| {
                 anyhow!(
-                    "some nodes are not reached within {} s: kubectl get nodes shows which are not ready. {name} stays for them; \
-                     delete it when they are back, or when they are gone for good",
+                    "some nodes were not reached within {} s; kubectl get nodes shows which are \
+                     not ready. {name} stays in place for them; delete it once they are back or \
+                     permanently removed",
                     FINISH_MAX.as_secs()
                 )
             })?;
@@ -86,10 +87,10 @@ fn owner(text: &str) -> Result<(u32, u32), String> {
     let numbers = text
         .split_once(':')
         .and_then(|(uid, gid)| Some((uid.parse().ok()?, gid.parse().ok()?)));
-    numbers.ok_or_else(|| "two numbers are wanted, as in 65532:65532".to_owned())
+    numbers.ok_or_else(|| "expected two numbers, as in 65532:65532".to_owned())
 }
 
-/// Links are given away themselves, never what they lead to.
+/// Changes the owner recursively, without following links.
 fn chown((uid, gid): (u32, u32), directory: &Path) -> io::Result<()> {
     let mut folders = vec![directory.to_owned()];
     while let Some(folder) = folders.pop() {

@@ -1,4 +1,4 @@
-//! `darter preheat`: has this node's agent, and others, fetch an image or a file before anybody asks for it.
+//! `darter preheat`: fetches an image or a file into the cache of one or more nodes ahead of time.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,13 +18,13 @@ use serde_json::{Value, json};
 use super::agent::Agent;
 use super::print;
 
-/// How often is looked how far it is.
+/// The interval between progress polls.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// The port of an example: any that is free would do.
+/// The local port in the ssh example. Any free port would do.
 const TUNNEL: u16 = 15004;
 
-/// Docker's name for its hub, the host that serves it, and what its clients call it in their credentials.
+/// Docker Hub's name, its registry host, and its key in docker's credentials file.
 const HUB: (&str, &str, &str) = (
     "docker.io",
     "registry-1.docker.io",
@@ -34,38 +34,39 @@ const HUB: (&str, &str, &str) = (
 /// Arguments of `darter preheat`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct PreheatArgs {
-    /// An image, as docker names it, the URL of a file, or a model as in hf://ORG/MODEL.
+    /// An image (written as for docker), a file's URL, or a model such as hf://ORG/MODEL.
     #[arg(value_name = "IMAGE|URL|MODEL")]
     pub what: String,
-    /// Which of an image's platforms, as in linux/arm64, or all. This node's own unless told.
+    /// The image platform, such as linux/arm64, or all. Defaults to this node's platform.
     #[arg(long, value_name = "OS/ARCH")]
     pub platform: Option<String>,
-    /// Which nodes get it: all, a number, or zone=NAME. This one alone unless told.
+    /// The nodes to preheat: all, a number, or zone=NAME. Defaults to this node only.
     #[arg(long, value_name = "NODES")]
     pub nodes: Option<Nodes>,
-    /// Have so many nodes keep the image, and replace those that leave, until `darter images --release`.
+    /// Keep the image on this many nodes, replacing any that leave, until `darter images
+    /// --release`.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=i64::from(KEEP_MAX)))]
     pub keep: Option<u8>,
-    /// Which agent.
+    /// The agent to contact.
     #[command(flatten)]
     pub agent: Agent,
-    /// Send passwords and tokens to the agent of another host although the way there is not encrypted.
+    /// Allow sending passwords and tokens to a remote agent without encryption.
     #[arg(long)]
     pub unencrypted: bool,
 }
 
-/// Where an image is, and under which names clients may have credentials for its registry.
+/// An image's URL and the names under which its registry's credentials may be stored.
 #[derive(Debug, PartialEq, Eq)]
 struct Image {
     url: String,
     logins: Vec<String>,
 }
 
-/// Asks for it, and shows how it goes until it is done.
+/// Starts a preheat and shows its progress until it ends.
 ///
 /// # Errors
-/// If the agent cannot be asked, refuses, or fails. What has come stays in the cache. If a secret would go to another host unencrypted;
-/// nothing is sent then.
+/// Fails if the agent is unreachable, refuses or fails. Downloaded data stays in the cache. Also
+/// fails, before sending anything, if a secret would go to another host unencrypted.
 pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     let mut secrets = Vec::new();
     let mut request = if args.what.starts_with("http://") || args.what.starts_with("https://") {
@@ -88,7 +89,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         secrets.extend(
             login
                 .is_some()
-                .then_some("the password that docker has kept for the registry"),
+                .then_some("docker's stored password for the registry"),
         );
         let headers: BTreeMap<&str, String> =
             login.map(|it| ("Authorization", it)).into_iter().collect();
@@ -102,7 +103,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         request["nodes"] = nodes.to_string().into();
     }
     if let Some(copies) = args.keep {
-        // An agent of an earlier release lacks this route, and would ignore the order.
+        // An older agent lacks this route and would silently ignore `keep`.
         args.agent.get("/api/v1/images").await?;
         request["keep"] = copies.into();
     }
@@ -110,8 +111,8 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     let id = answer["ID"].as_str().filter(|_| status.is_success());
     let Some(id) = id else {
         bail!(
-            "the agent refuses: {}",
-            answer["message"].as_str().unwrap_or("it does not say why")
+            "the agent refused the request: {}",
+            answer["message"].as_str().unwrap_or("no reason given")
         )
     };
     let bar = ProgressBar::new(0);
@@ -127,7 +128,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             .await?;
         if !status.is_success() {
             bail!(
-                "the agent does not know of it any more: it was stopped, or the agent has started anew"
+                "the agent no longer has this preheat: it was cancelled, or the agent restarted"
             );
         }
         let done = answer["done"].as_u64().unwrap_or(0);
@@ -151,7 +152,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
                     .keep
                     .map(|copies| format!(", and kept on {copies} of the nodes"))
                     .unwrap_or_default();
-                // It is there, whether or not somebody reads that.
+                // The preheat has succeeded even if stdout is closed.
                 let _ = print(&format!(
                     "{} is in the {whose}{kept}: {}",
                     args.what,
@@ -167,20 +168,21 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Refuses to send secrets to another host: the admin port speaks plain HTTP, which others on the way can read.
+/// Refuses to send secrets to another host, because the admin port uses plain HTTP.
 fn stay_here(admin: SocketAddr, secrets: &[&str]) -> anyhow::Result<()> {
     if secrets.is_empty() || host::has(admin.ip().to_canonical()) {
         return Ok(());
     }
     let host = admin.ip();
     bail!(
-        "{} would go to {host} unencrypted, so nothing was sent. Have this host's own agent fetch it for others too, with --nodes; or ask \
-         that one through ssh (ssh -N -L {TUNNEL}:{admin} {host}) with --admin 127.0.0.1:{TUNNEL}; or say --unencrypted",
+        "{} would go to {host} unencrypted, so nothing was sent. Use the local agent with --nodes \
+         to preheat other nodes; or tunnel through ssh (ssh -N -L {TUNNEL}:{admin} {host}) and use \
+         --admin 127.0.0.1:{TUNNEL}; or pass --unencrypted",
         secrets.join(" and ")
     )
 }
 
-/// Reads the name of an image as docker does.
+/// Parses an image name as docker does.
 fn image(name: &str) -> Option<Image> {
     let (host, path) = match name.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => {
@@ -190,7 +192,7 @@ fn image(name: &str) -> Option<Image> {
         None => (HUB.0, format!("library/{name}")),
     };
     let (path, reference) = match path.split_once('@') {
-        // A tag beside a digest says nothing.
+        // A digest overrides the tag.
         Some((path, digest)) => (path.split(':').next()?, digest),
         None => path.split_once(':').unwrap_or((&path, "latest")),
     };
@@ -216,20 +218,20 @@ fn image(name: &str) -> Option<Image> {
     })
 }
 
-/// The name of an image with its registry and its tag; none if it is named by its digest, or is none.
+/// Returns an image's name with its registry and tag, or `None` if it has a digest or is invalid.
 pub(super) fn full_name(name: &str) -> Option<String> {
     let url = image(name)?.url;
     let (repository, tag) = url.strip_prefix("https://")?.rsplit_once("/manifests/")?;
     (!tag.contains(':')).then(|| format!("{}:{tag}", repository.replacen("/v2/", "/", 1)))
 }
 
-/// The name under which the cluster knows an image that is named as docker does.
+/// Converts a docker-style image name to the name that the cluster uses.
 pub(super) fn image_name(name: &str) -> Option<ImageName> {
     let url: http::Uri = image(name)?.url.parse().ok()?;
     ImageName::of_path(url.authority()?.as_str(), url.path())
 }
 
-/// What `docker login` has kept for a registry, unless a helper keeps it.
+/// Returns the credentials stored by `docker login`. Credential helpers are not supported.
 fn login(names: &[String]) -> Option<String> {
     let home = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
     let folder = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".docker")))?;
@@ -296,7 +298,7 @@ mod tests {
 
     #[test]
     fn no_secret_goes_to_another_host_unencrypted() {
-        // An address for documentation. Nothing is sent there.
+        // A documentation address. Nothing is sent to it.
         let elsewhere = "192.0.2.1:15003".parse().unwrap();
         let refused = stay_here(elsewhere, &["the password", "the admin token"])
             .unwrap_err()

@@ -1,4 +1,4 @@
-//! `darter status`, `peers` and `tasks`: what a running agent knows, for people, and with `--json` for programs.
+//! `darter status`, `peers` and `tasks`: show the state of a running agent as text or JSON.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -12,28 +12,28 @@ use serde_json::{Value, json};
 use super::agent::Agent;
 use super::{EXIT_FAILED, print};
 
-/// How often `status --watch` looks again.
+/// The refresh interval of `status --watch`.
 const WATCH: Duration = Duration::from_secs(2);
 
-/// Pulls that `status` shows.
+/// The number of pulls that `status` shows.
 const RECENT: usize = 5;
 
-/// Characters of a digest that tell blobs apart.
+/// The length of an abbreviated digest.
 const DIGEST: usize = 19;
 
 /// Arguments of `darter status`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct StatusArgs {
-    /// Which agent.
+    /// The agent to contact.
     #[command(flatten)]
     pub agent: Agent,
-    /// Look again every two seconds, until interrupted.
+    /// Refresh every two seconds until interrupted.
     #[arg(long)]
     pub watch: bool,
     /// Print JSON.
     #[arg(long, conflicts_with = "watch")]
     pub json: bool,
-    /// End with 1 where something is amiss, for monitoring.
+    /// Exit with status 1 if any check fails, for monitoring.
     #[arg(long, conflicts_with = "watch")]
     pub check: bool,
 }
@@ -41,7 +41,7 @@ pub struct StatusArgs {
 /// Arguments of `darter peers` and `darter tasks`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ListArgs {
-    /// Which agent.
+    /// The agent to contact.
     #[command(flatten)]
     pub agent: Agent,
     /// Print JSON.
@@ -49,10 +49,10 @@ pub struct ListArgs {
     pub json: bool,
 }
 
-/// Whether the agent works, what it spared the registry, and how the last pulls went.
+/// Prints the agent's health, the registry traffic it saved, and recent pulls.
 ///
 /// # Errors
-/// If the agent cannot be asked.
+/// Fails if a request to the agent fails.
 pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     loop {
         let health = args.agent.text("/readyz?verbose").await?;
@@ -62,7 +62,7 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
         );
         let missed = missed(&args.agent).await;
         if args.watch {
-            // Clears the screen. Who reads no more has seen what he wanted.
+            // The escape codes clear the screen. A closed stdout ends the watch normally.
             if terminal::write(&format!(
                 "\x1b[2J\x1b[H{}",
                 overview(&health, &sources, &pulls, &missed)
@@ -88,7 +88,7 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// The requests that the swarm did nothing for; none from an agent of an earlier release.
+/// Fetches the requests that failed or bypassed the swarm. An older agent returns none.
 pub(super) async fn missed(agent: &Agent) -> Value {
     agent.get("/api/v1/missed").await.unwrap_or_default()
 }
@@ -119,7 +119,7 @@ fn checks(health: &str) -> impl Iterator<Item = Check<'_>> {
     })
 }
 
-/// [`overview`] for programs.
+/// Returns [`overview`] as JSON.
 fn summary(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Value {
     let checks = checks(health)
         .map(|Check { name, well, says }| json!({"name": name, "well": well, "says": says}));
@@ -133,7 +133,7 @@ fn summary(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Valu
     })
 }
 
-/// The bytes that members gave this node.
+/// Returns the bytes received from members.
 fn from_members(sources: &Value) -> u64 {
     sources["peers"]
         .as_object()
@@ -143,10 +143,10 @@ fn from_members(sources: &Value) -> u64 {
         .sum()
 }
 
-/// The members of the cluster, and what each gave this node.
+/// Prints the cluster's members and the bytes received from each.
 ///
 /// # Errors
-/// If the agent cannot be asked.
+/// Fails if a request to the agent fails.
 pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
     let (members, sources) = (
         args.agent.get("/api/v1/members").await?,
@@ -180,17 +180,17 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
     let rows = members.as_array().into_iter().flatten().map(row);
     Ok(print(
         table(
-            ["NAME", "STATE", "GOSSIPS AT", "ROLE", "ZONE", "GAVE"],
+            ["NAME", "STATE", "GOSSIP ADDRESS", "ROLE", "ZONE", "RECEIVED"],
             rows,
         )
         .trim_end(),
     ))
 }
 
-/// What this node has, where that came from, and how many others are known to have it.
+/// Prints this node's tasks, their sources, and how many other members have each.
 ///
 /// # Errors
-/// If the agent cannot be asked.
+/// Fails if a request to the agent fails.
 pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
     let tasks = args.agent.get("/api/v1/tasks?cluster=true").await?;
     if args.json {
@@ -253,7 +253,8 @@ fn overview(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Str
         let passed = Size(passed);
         writeln!(
             text,
-            "\nreceived {peers} from members, {registry} from registries, and {passed} past the swarm: {spared} % spared"
+            "\nreceived {peers} from members, {registry} from registries, and {passed} past the \
+             swarm: {spared} % spared"
         )
     } else {
         writeln!(
@@ -269,7 +270,7 @@ fn overview(health: &str, sources: &Value, pulls: &Value, missed: &Value) -> Str
     text
 }
 
-/// How many percent a part is. Neither some nor nearly all is said to be nothing, or all.
+/// Returns a percentage. Rounding never produces 0 or 100.
 fn share(part: u64, whole: u64) -> u64 {
     if part == 0 || part == whole {
         part.min(1) * 100
@@ -278,7 +279,7 @@ fn share(part: u64, whole: u64) -> u64 {
     }
 }
 
-/// Requests of one host in a sentence.
+/// Describes one host's missed requests in a line.
 pub(super) fn missed_line(missed: &Value) -> String {
     let (text, number) = (
         |key: &str| text(missed, key).unwrap_or_default(),
@@ -308,7 +309,7 @@ pub(super) fn missed_line(missed: &Value) -> String {
     )
 }
 
-/// One pull in a sentence.
+/// Describes one pull in a line.
 pub(super) fn line(pull: &Value) -> String {
     let (text, number) = (
         |key: &str| text(pull, key),
@@ -339,7 +340,7 @@ pub(super) fn line(pull: &Value) -> String {
     line
 }
 
-/// What a pull or a task is called, with no more of a digest than tells it from others.
+/// Returns the name of a pull or task, with its digest abbreviated.
 pub(super) fn name(of: &Value) -> String {
     let name = text(of, "name")
         .or_else(|| text(of, "what"))
@@ -350,7 +351,7 @@ pub(super) fn name(of: &Value) -> String {
     }
 }
 
-/// A text of an answer, for people. URLs and names in it are whatever somebody asked for.
+/// Returns a response field, sanitized for the terminal. Clients control the URLs and names in it.
 fn text<'a>(of: &'a Value, key: &str) -> Option<Cow<'a, str>> {
     of[key].as_str().map(plain)
 }
@@ -359,7 +360,7 @@ pub(super) fn short(task: &str) -> &str {
     task.get(..DIGEST).unwrap_or(task)
 }
 
-/// Columns as wide as they need to be.
+/// Renders a table with columns sized to fit.
 pub(super) fn table<const N: usize>(
     head: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
@@ -388,7 +389,9 @@ mod tests {
 
     #[test]
     fn programs_get_what_people_see() {
-        let health = "[+]proxy ok: listens on 127.0.0.1:65001\n[-]secret none: this node only caches\nreadyz check passed\n";
+        let health =
+            "[+]proxy ok: listens on 127.0.0.1:65001\n[-]secret none: this node only caches\n\
+             readyz check passed\n";
         let sources = json!({"registry_bytes": 10, "passed_bytes": 5, "peers": {"10.0.0.1:15001": 20, "10.0.0.2:15001": 1}});
         let expected = json!({
             "checks": [
@@ -413,9 +416,9 @@ mod tests {
         }]);
         assert_eq!(
             overview("", &sources, &json!([]), &missed),
-            "\nreceived 512.0 KiB from members, 0.0 KiB from registries, and 54.0 MiB past the swarm: 1 % spared\n\
-             2026-12-21T12:00:00Z r.example: 2 requests came past the swarm with 54.0 MiB, the last for r.example/b:1: no pull could \
-             begin\n"
+            "\nreceived 512.0 KiB from members, 0.0 KiB from registries, and 54.0 MiB past the \
+             swarm: 1 % spared\n2026-12-21T12:00:00Z r.example: 2 requests came past the swarm \
+             with 54.0 MiB, the last for r.example/b:1: no pull could begin\n"
         );
         assert_eq!(
             [(0, 0), (0, 5), (5, 5), (1, 1000), (999, 1000)].map(|(part, all)| share(part, all)),
@@ -438,9 +441,9 @@ mod tests {
         );
         assert_eq!(
             text,
-            "[+]proxy ok: x\n\nreceived 30.0 MiB from members and 10.0 MiB from registries: 75 % spared\n\
-             2026-12-21T12:00:00Z app/b sha256:0123456789ab 40.0 MiB in 0.9 s: 75 % from 2 peers; the registry was asked, since \
-             peers were slow\n"
+            "[+]proxy ok: x\n\nreceived 30.0 MiB from members and 10.0 MiB from registries: 75 % \
+             spared\n2026-12-21T12:00:00Z app/b sha256:0123456789ab 40.0 MiB in 0.9 s: 75 % from 2 \
+             peers; the registry was asked, since peers were slow\n"
         );
         let pull = json!({"what": "a\u{9b}2Jb\u{202e}c\n[+]cache ok", "error": "\u{1b}]0;x\u{7}"});
         let text = overview(

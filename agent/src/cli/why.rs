@@ -1,4 +1,5 @@
-//! `darter why`: what became of the last pulls of one image or file, and what to do where the swarm had no part in it.
+//! `darter why`: explains the recent pulls of an image or file, with advice if they bypassed the
+//! swarm.
 
 use std::process::ExitCode;
 
@@ -16,7 +17,7 @@ pub struct WhyArgs {
     /// An image, a repository, a file's URL or a digest.
     #[arg(value_name = "IMAGE|DIGEST")]
     pub what: String,
-    /// Which agent.
+    /// The agent to contact.
     #[command(flatten)]
     pub agent: Agent,
     /// Print JSON.
@@ -24,10 +25,10 @@ pub struct WhyArgs {
     pub json: bool,
 }
 
-/// Where the bytes of an image came from, and why the registry was asked.
+/// Prints where an image's bytes came from and why the registry was used.
 ///
 /// # Errors
-/// If the agent cannot be asked.
+/// Fails if a request to the agent fails.
 pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
     let wanted = Name::of(&args.what);
     let pulls = args.agent.get("/api/v1/pulls").await?;
@@ -60,7 +61,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
     Ok(print(&lines.join("\n")))
 }
 
-/// What is said where nothing was pulled, and nothing was missed.
+/// Returns the explanation for a name without pulls or missed requests.
 fn nothing(what: &str, wanted: &Name<'_>, tasks: &Value, tunnels: &Value) -> Vec<String> {
     let what = plain(what);
     let held = tasks
@@ -76,8 +77,9 @@ fn nothing(what: &str, wanted: &Name<'_>, tasks: &Value, tunnels: &Value) -> Vec
         )
     } else {
         format!(
-            "This agent has fetched nothing of {what} lately: the container runtime had it already, or did not ask here. `darter node \
-             configure --pull IMAGE` finds out whether it does."
+            "This agent has fetched nothing of {what} lately: the container runtime already had it \
+             or did not use the agent. `darter node configure --pull IMAGE` tests whether the \
+             runtime uses the agent."
         )
     }];
     let hosts = tunnels
@@ -92,17 +94,18 @@ fn nothing(what: &str, wanted: &Name<'_>, tasks: &Value, tunnels: &Value) -> Vec
     if !hosts.is_empty() {
         let hosts = named(hosts);
         lines.push(format!(
-            "What comes from these hosts passes it unread, since hijack.hosts does not name them: {hosts}"
+            "Traffic from these hosts is tunnelled unread, since hijack.hosts does not name them: \
+             {hosts}"
         ));
     }
     lines
 }
 
-/// An image or file, as a person names it or as the agent does.
+/// The name of an image or file, as written by a user or by the agent.
 #[derive(Debug, Default)]
 struct Name<'a> {
     host: Option<&'a str>,
-    /// Without it, tag and digest.
+    /// The name without host, tag and digest.
     path: &'a str,
     tag: Option<&'a str>,
     digest: Option<&'a str>,
@@ -139,7 +142,7 @@ impl<'a> Name<'a> {
         }
     }
 
-    /// Whether a pull or a task is of it.
+    /// Returns whether a pull or task matches this name.
     fn is_of(&self, told: &Value) -> bool {
         let text = |key: &str| told[key].as_str().unwrap_or_default();
         let is_task = self
@@ -153,7 +156,7 @@ impl<'a> Name<'a> {
         is_task || self.means(name)
     }
 
-    /// Whether requests that came to nothing were for it, or for its registry as a whole.
+    /// Returns whether missed requests were for this name or for its whole registry.
     fn is_among(&self, missed: &Value) -> bool {
         let mut names = missed["names"]
             .as_array()
@@ -168,7 +171,8 @@ impl<'a> Name<'a> {
         names.any(|name| self.means(name))
     }
 
-    /// Whether the agent's name for something means the same. What one of the two leaves open may be anything.
+    /// Returns whether one of the agent's names matches. A part that either side omits matches
+    /// anything.
     fn means(&self, name: &str) -> bool {
         let other = Name::of(name);
         let same = |one: Option<&str>, other: Option<&str>| {
@@ -182,7 +186,7 @@ impl<'a> Name<'a> {
             && same(self.digest, other.digest)
     }
 
-    /// Whether it may be of a host. The hub has several names, and a port may be left out.
+    /// Returns whether `host` matches. Docker Hub has several names, and the port is optional.
     fn may_be_at(&self, host: &str) -> bool {
         let Some(own) = self.host else { return true };
         let with_port = |host: &str, other: &str| {

@@ -1,4 +1,4 @@
-//! A client of this node's own proxy that throws away what it gets, and answers a registry's question for a token.
+//! A client of this node's proxy that discards response bodies and handles token challenges.
 
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
@@ -19,59 +19,60 @@ use tokio::time::timeout;
 
 use super::{Connect, Progress};
 
-/// How long the proxy may send nothing: longer than its own patience with everybody, after which it cuts the answer.
+/// The timeout for a silent proxy. It exceeds the proxy's own timeouts, which abort the response.
 const STALL_MAX: Duration = Duration::from_secs(900);
 
-/// Bytes of an answer that is read as a whole: a list of files, a manifest or a token.
+/// The size limit for a buffered response: a file list, a manifest or a token.
 const BYTES_MAX: usize = darter_common::model::LIST_BYTES_MAX;
 
-/// Why something could not be fetched. It may be asked for again.
+/// The reason that a fetch failed. The request can be retried.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
-    /// The answer is no success.
-    #[error("{path} was answered with {status}: {said}")]
+    /// The response has an error status.
+    #[error("{path} returned {status}: {said}")]
     Status {
         path: String,
         status: StatusCode,
         said: String,
     },
-    /// The answer ended early.
+    /// The response ended early.
     #[error("{path} broke off")]
     Broken { path: String },
-    /// The registry asks for credentials in a way that is not known, or its token server gives none.
+    /// The registry's challenge is unsupported, or its token server returned no token.
     #[error("no token for {path}: {why}")]
     Token { path: String, why: &'static str },
-    /// A manifest that cannot be read.
-    #[error("{path} is no manifest that is known")]
+    /// The manifest cannot be parsed.
+    #[error("{path} is not a supported manifest")]
     Manifest { path: String },
-    /// The hub lists no such thing.
-    #[error("the hub knows no files of {model}, or not the one that is named")]
+    /// The hub does not list the model or file.
+    #[error("the hub lists no files for {model}, or not the requested one")]
     Model { model: String },
-    /// The swarm does not carry it, so other members cannot have it.
+    /// The content bypasses the swarm, so other members cannot fetch it.
     #[error(
-        "{path} is too short for the swarm, or its source does not let others share it: only this node has had it"
+        "{path} is too short for the swarm, or its source does not allow sharing: only this node \
+         fetched it"
     )]
     Unshared { path: String },
-    /// It is here, and not everywhere it was wanted.
+    /// The content is cached here, but not on all target nodes.
     #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]
     Nodes {
         done: usize,
         wanted: usize,
         missing: String,
     },
-    /// It is here, and not kept as ordered.
+    /// The image is cached here, but could not be kept as requested.
     #[error(transparent)]
     Keep(#[from] darter_images::KeepError),
-    /// No image of an index is for that platform.
+    /// The index has no image for the platform.
     #[error("{path} has no image for {platform}")]
     Platform { path: String, platform: String },
 }
 
 pub(super) struct Client {
     connect: Connect,
-    /// Sent with every request to the host that was named. They may hold credentials.
+    /// Headers for every request to the named host. They may contain credentials.
     headers: HeaderMap,
-    /// The last token that the registry took.
+    /// The most recent token.
     token: Mutex<Option<HeaderValue>>,
 }
 
@@ -90,7 +91,7 @@ impl Answer {
             .to_bytes())
     }
 
-    /// Only a success goes on.
+    /// Turns any status but 200 into an error.
     async fn success(self, url: &Uri) -> Result<Self, Failure> {
         let status = self.0.status();
         if status == StatusCode::OK {
@@ -124,13 +125,13 @@ impl Client {
         }
     }
 
-    /// Something small, with its media type.
+    /// Fetches a small document of the accepted media types.
     pub(super) async fn read(&self, url: &Uri, accept: String) -> Result<Bytes, Failure> {
         self.get(url, Some(accept)).await?.whole(url).await
     }
 
-    /// Gets all of something, `length` bytes as far as that is known, and keeps nothing. Tells how long it was, and the name under
-    /// which the swarm has it if the proxy says one.
+    /// Downloads and discards a body, whose `length` may be known. Returns its length, and its task
+    /// ID if the proxy reports one.
     pub(super) async fn drain(
         &self,
         url: &Uri,
@@ -185,16 +186,16 @@ impl Client {
         self.ask(url, headers).await?.success(url).await
     }
 
-    /// Asks the token server that a registry names, with the credentials that were given, as every client does
-    /// (distribution specification, token authentication).
+    /// Requests a token from the registry's token server with the given credentials (distribution
+    /// specification, token authentication).
     async fn token(&self, url: &Uri, challenge: &str) -> Result<HeaderValue, Failure> {
         let none = |why| Failure::Token {
             path: url.path().to_owned(),
             why,
         };
         let realm = token::server(challenge)
-            .ok_or_else(|| none("the registry asks for something else than a token"))?;
-        // A password does not go out in the clear because a registry says so.
+            .ok_or_else(|| none("the registry does not use token authentication"))?;
+        // A registry must not be able to downgrade a password to plain HTTP.
         let secure = realm.scheme_str() == Some("https") || url.scheme_str() == Some("http");
         let given = self.headers.get(AUTHORIZATION).filter(|_| secure);
         let headers = given
@@ -208,7 +209,7 @@ impl Client {
             .await?
             .whole(&realm)
             .await?;
-        token::bearer(&answer).ok_or_else(|| none("the token server gave none"))
+        token::bearer(&answer).ok_or_else(|| none("the token server returned no token"))
     }
 
     async fn ask(&self, url: &Uri, mut headers: HeaderMap) -> Result<Answer, Failure> {

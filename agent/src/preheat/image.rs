@@ -1,4 +1,4 @@
-//! What an image consists of: its manifests, and the blobs that they list.
+//! Fetches an image: its manifests and the blobs that they list.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,23 +13,23 @@ use http::Uri;
 use super::Progress;
 use super::client::{Client, Failure};
 
-/// Blobs that are fetched at a time: what docker and containerd do.
+/// The number of concurrent blob downloads, as in docker and containerd.
 const AT_ONCE: usize = 3;
 
-/// Manifests of one image, indexes in indexes included. No image has as many.
+/// The most manifests per image, including nested indexes. Real images have fewer.
 const MANIFESTS_MAX: usize = 256;
 
-/// Which images of an index are wanted.
+/// The images to select from an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Platform {
     /// All of them.
     All,
-    /// Those for an operating system and an architecture, with a variant if one is named.
+    /// The images for an OS, an architecture and an optional variant.
     One(Vec<String>),
 }
 
 impl Platform {
-    /// What containers on this node need.
+    /// Returns this node's platform.
     #[must_use]
     pub fn own() -> Self {
         let architecture = match std::env::consts::ARCH {
@@ -43,7 +43,7 @@ impl Platform {
     fn takes(&self, entry: &Entry) -> bool {
         match (self, &entry.platform) {
             (Self::All, _) => true,
-            // What names no platform may be for any.
+            // An entry without a platform matches any.
             (Self::One(_), None) => true,
             (Self::One(wanted), Some(own)) => {
                 let own = [Some(&own.os), Some(&own.architecture), own.variant.as_ref()];
@@ -78,7 +78,7 @@ impl FromStr for Platform {
     }
 }
 
-/// Whether a URL is that of a manifest.
+/// Returns whether a URL points to a manifest.
 pub(super) fn is_manifest(url: &Uri) -> bool {
     let parts = url.path().rsplit_once("/manifests/");
     parts.is_some_and(|(name, reference)| {
@@ -86,7 +86,7 @@ pub(super) fn is_manifest(url: &Uri) -> bool {
     })
 }
 
-/// Fetches an image through the proxy, and says of which blobs it consists.
+/// Fetches an image through the proxy and returns its blobs.
 pub(super) async fn fetch(
     client: &Client,
     url: &Uri,
@@ -151,7 +151,7 @@ pub(super) async fn fetch(
         .await
 }
 
-/// Something else of the repository whose manifest is at `url`.
+/// Returns the URL of another object in the same repository as the manifest at `url`.
 fn beside(url: &Uri, kind: &str, digest: &Digest) -> Option<Uri> {
     let (repository, _) = url.path().rsplit_once("/manifests/")?;
     format!(

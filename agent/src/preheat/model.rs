@@ -1,4 +1,4 @@
-//! What a model consists of: the files that its hub lists.
+//! Fetches a model: the files that its hub lists.
 
 use std::sync::atomic::Ordering;
 
@@ -10,10 +10,11 @@ use http::Uri;
 use super::Progress;
 use super::client::{Client, Failure};
 
-/// Files that are fetched at a time.
+/// The number of concurrent file downloads.
 const AT_ONCE: usize = 3;
 
-/// Fetches a model, or a file of it, through the proxy. Says of which tasks it consists; small files are none.
+/// Fetches a model or one of its files through the proxy, and returns the tasks. Small files have
+/// none.
 pub(super) async fn fetch(
     client: &Client,
     hub: &Uri,

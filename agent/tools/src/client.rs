@@ -1,8 +1,8 @@
-//! Plays a container runtime: pulls an image as docker does, through an agent's proxy or straight from a registry, and
-//! checks every digest. For the demonstration, for tests, and for the probe of `darter node configure`.
+//! Simulates a container runtime: pulls an image as docker does, directly or through an agent, and
+//! verifies every digest. The demo, the tests and the probe of `darter node configure` use it.
 //!
-//! The manifest by its tag, the configuration, then the layers, three at a time; bodies are hashed and thrown away.
-//! Not here: retries. A runtime would try again; the demonstration and the tests want to see the first failure.
+//! It fetches the manifest by tag, the configuration, and then three layers at a time. Bodies are
+//! hashed and discarded. Unlike a runtime it never retries, so that the first failure is visible.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -30,33 +30,34 @@ mod tests;
 
 pub(crate) use connect::ask_proxy;
 
-/// Layers fetched at once: what docker and containerd do unless told otherwise.
+/// The number of concurrent layer downloads, the default of docker and containerd.
 pub const LAYERS_AT_ONCE: usize = 3;
 
-/// How long an answer may take to begin: more than an agent's worst case for a blob that is being fetched, which is
-/// piece by piece and never this slow unless something hangs.
+/// The timeout for response headers. An agent streams blobs piece by piece, so only a hang takes
+/// this long.
 const HEAD_MAX: Duration = Duration::from_secs(60);
 
-/// How long a body may pause, for the same reason.
+/// The timeout for a stalled body, chosen for the same reason.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Larger manifests and other small answers are refused; the specification asks clients for 4 MiB.
+/// The size limit for manifests and other small responses. The specification asks clients to accept
+/// 4 MiB.
 const SMALL_BODY_BYTES_MAX: usize = 4 << 20;
 
 /// Media type of an image manifest.
 pub const MANIFEST_TYPE: &str = OCI_MANIFEST;
 
-/// A user name and a password of HTTP's basic authentication.
+/// Credentials for HTTP basic authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
-    /// The user's name.
+    /// The user name.
     pub user: String,
     /// The password.
     pub password: String,
 }
 
 impl Credentials {
-    /// The value of an `Authorization` header.
+    /// Returns the value for an `Authorization` header.
     #[must_use]
     pub fn authorization(&self) -> String {
         let pair = format!("{}:{}", self.user, self.password);
@@ -67,22 +68,22 @@ impl Credentials {
     }
 }
 
-/// Where a client pulls from, and by which way.
+/// A registry and the route to it.
 #[derive(Clone, Debug)]
 pub struct Client {
     /// The registry's name or address, as in an image reference.
     pub host: String,
     /// The registry's port.
     pub port: u16,
-    /// HTTPS, trusting what this says; plain HTTP without.
+    /// The TLS configuration, or `None` for plain HTTP.
     pub tls: Option<Arc<rustls::ClientConfig>>,
-    /// The proxy to go through, as with `HTTPS_PROXY`; straight to the registry without.
+    /// The proxy to use, as with `HTTPS_PROXY`, or `None` to connect directly.
     pub proxy: Option<SocketAddr>,
     /// Sent with every request.
     pub credentials: Option<Credentials>,
 }
 
-/// How far a pull is. Written by the pull, read by whoever shows it.
+/// The progress of a pull, shared with the code that displays it.
 #[derive(Debug, Default)]
 pub struct Transfer {
     expected_bytes: AtomicU64,
@@ -90,13 +91,13 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Blob bytes that the manifest promised; 0 before it is there.
+    /// Returns the total blob size from the manifest, or 0 before it arrives.
     #[must_use]
     pub fn expected_bytes(&self) -> u64 {
         self.expected_bytes.load(Ordering::Relaxed)
     }
 
-    /// Blob bytes that arrived.
+    /// Returns the blob bytes received so far.
     #[must_use]
     pub fn done_bytes(&self) -> u64 {
         self.done_bytes.load(Ordering::Relaxed)
@@ -111,18 +112,18 @@ impl Transfer {
     }
 }
 
-/// A pull that ended well: everything arrived and matched its digest.
+/// A successful pull, in which every blob matched its digest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pulled {
-    /// Blobs whose bytes were hashed and found right, the configuration included.
+    /// The number of verified blobs, including the configuration.
     pub digests_checked: usize,
-    /// Their bytes.
+    /// Their total size.
     pub blob_bytes: u64,
-    /// From the first connection to the last byte.
+    /// The time from the first connection to the last byte.
     pub elapsed: Duration,
 }
 
-/// Why a pull failed, for people: no caller does one thing for this reason and another for that. Nothing is kept of the pull.
+/// A failed pull. The error is opaque, because no caller acts on the cause.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct PullError(#[from] anyhow::Error);
@@ -134,7 +135,7 @@ struct Wanted {
 }
 
 impl Client {
-    /// A client of the registry at `address` that goes there directly.
+    /// Creates a client that connects directly to the registry at `address`.
     #[must_use]
     pub fn direct(address: SocketAddr, tls: Option<Arc<rustls::ClientConfig>>) -> Self {
         Self {
@@ -146,7 +147,7 @@ impl Client {
         }
     }
 
-    /// The same client, through a proxy.
+    /// Returns a copy of this client that uses a proxy.
     #[must_use]
     pub fn through(&self, proxy: SocketAddr) -> Self {
         Self {
@@ -155,10 +156,10 @@ impl Client {
         }
     }
 
-    /// Pulls `repository:tag` and counts into `transfer` on the way.
+    /// Pulls `repository:tag` and reports progress to `transfer`.
     ///
     /// # Errors
-    /// With the first thing that goes wrong; what else is on its way is dropped.
+    /// Returns the first error and drops the other downloads.
     pub async fn pull(
         &self,
         repository: &str,
@@ -185,10 +186,10 @@ impl Client {
         })
     }
 
-    /// Sends one request on a connection of its own and collects the answer, whatever its status.
+    /// Sends one request on a new connection and collects the response, whatever its status.
     ///
     /// # Errors
-    /// If there is no answer, or it is larger than 4 MiB.
+    /// Fails if there is no response or its body exceeds 4 MiB.
     pub async fn request(
         &self,
         method: Method,
@@ -243,7 +244,7 @@ impl Client {
             wanted(
                 &manifest
                     .config
-                    .context("the manifest is that of no image")?,
+                    .context("the manifest does not describe an image")?,
             )?,
             layers?,
         ))
@@ -288,7 +289,7 @@ impl Client {
             Ok(address) => format!("[{address}]:{}", self.port),
             Err(_) => format!("{}:{}", self.host, self.port),
         };
-        // A proxy that takes the request itself is told the whole address.
+        // A request to a plain HTTP proxy uses the absolute URL.
         let is_told = self.proxy.is_some() && self.tls.is_none();
         let uri = if is_told {
             format!("http://{to}{path}")
@@ -301,7 +302,7 @@ impl Client {
         }
         let mut request = request
             .body(Empty::<Bytes>::new())
-            .context("a request cannot be made")?;
+            .context("cannot build the request")?;
         request.headers_mut().extend(headers);
         let stream = connect::open(self, &to).await?;
         match timeout(HEAD_MAX, send(stream, request)).await {
@@ -311,7 +312,7 @@ impl Client {
     }
 }
 
-/// The next bytes of a body; `None` at its end.
+/// Returns the next chunk of a body, or `None` at its end.
 async fn next_bytes(answer: &mut Response<Incoming>, path: &str) -> anyhow::Result<Option<Bytes>> {
     loop {
         let Ok(frame) = timeout(STALL_MAX, answer.body_mut().frame()).await else {
@@ -323,14 +324,14 @@ async fn next_bytes(answer: &mut Response<Incoming>, path: &str) -> anyhow::Resu
         else {
             return Ok(None);
         };
-        // Trailers are none of a blob's bytes.
+        // Trailers are not part of the blob.
         if let Ok(bytes) = frame.into_data() {
             return Ok(Some(bytes));
         }
     }
 }
 
-/// What computes digests of this one's kind.
+/// Returns a hasher for the digest's algorithm.
 pub(crate) fn hasher(digest: &Digest) -> Box<dyn DynDigest + Send> {
     match digest {
         Digest::Sha256(_) => Box::new(Sha256::new()),
@@ -338,7 +339,7 @@ pub(crate) fn hasher(digest: &Digest) -> Box<dyn DynDigest + Send> {
     }
 }
 
-/// A hash as tools print it.
+/// Formats a hash as lowercase hex.
 pub(crate) fn hex(hash: &[u8]) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,6 +1,7 @@
-//! What the page follows: server-sent events, each with the whole of one subject, and only where that has changed.
+//! The page's server-sent events. Each carries the full state of one subject and is only sent on a
+//! change.
 //!
-//! They are put together for each page that is open, and not at all while none is.
+//! Events are built per open page, so they cost nothing while no page is open.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,19 +20,21 @@ use crate::admin::health::Health;
 use crate::admin::process::VERSION;
 use crate::admin::{Admin, members};
 
-/// Pages that are open at a time; further ones are told so. Each costs a snapshot every [`EVERY`].
+/// The most pages that can be open at once; further ones are refused. Each costs a snapshot every
+/// [`EVERY`].
 const PAGES_MAX: usize = 8;
 
-/// How often a page hears of changes. A slow one hears more seldom: nothing is queued for it.
+/// The update interval. A slow page gets fewer updates, because nothing is queued for it.
 const EVERY: Duration = Duration::from_millis(500);
 
-/// Members that are listed; of further ones there is the number. The events of a large cluster stay below 200 KB.
+/// The most members to list; the rest are only counted. This keeps a large cluster's events below
+/// 200 KB.
 const MEMBERS_MAX: usize = 1000;
 
-/// Pulls that have ended and are listed.
+/// The most finished pulls to list.
 const PULLS_MAX: usize = 30;
 
-/// Places for those who watch.
+/// The slots for open pages.
 #[derive(Debug)]
 pub struct Seats(Arc<Semaphore>);
 
@@ -41,18 +44,18 @@ impl Default for Seats {
     }
 }
 
-/// One page.
+/// An open page.
 struct Page {
     admin: Arc<Admin>,
     _seat: OwnedSemaphorePermit,
     tick: Interval,
-    /// What it was told last of each subject.
+    /// The last data sent for each subject.
     told: BTreeMap<&'static str, String>,
-    /// Whether it knows that the agent stops.
+    /// Whether the page was notified that the agent is stopping.
     left: bool,
 }
 
-/// Events until the agent ends or the page goes; `None` if there is no seat.
+/// Streams events until the agent stops or the page closes. Returns `None` if no slot is free.
 pub(super) fn events(admin: &Arc<Admin>) -> Option<impl Stream<Item = Bytes> + Send + use<>> {
     let seat = Arc::clone(&admin.seats.0).try_acquire_owned().ok()?;
     let mut tick = tokio::time::interval(EVERY);
@@ -70,12 +73,12 @@ pub(super) fn events(admin: &Arc<Admin>) -> Option<impl Stream<Item = Bytes> + S
 }
 
 impl Page {
-    /// The next events. There is always one, by which the page knows that the agent lives.
+    /// Returns the next events. There is always at least one, which serves as a heartbeat.
     async fn next(&mut self) -> Bytes {
         let leaving = self.admin.leaving.clone();
         tokio::select! {
             _ = self.tick.tick() => {}
-            // At once, since little time may be left to say it.
+            // Send this immediately, because the agent may exit soon.
             () = leaving.cancelled(), if !self.left => self.left = true,
         }
         let mut text = String::new();
@@ -95,9 +98,9 @@ impl Page {
         text.into()
     }
 
-    /// Adds an event, unless nothing has changed.
+    /// Appends an event if the subject has changed.
     fn tell(&mut self, text: &mut String, subject: &'static str, value: &impl Serialize) {
-        // These are numbers, texts and lists: they can be written.
+        // Numbers, strings and lists always serialize.
         let Ok(json) = serde_json::to_string(value) else {
             return;
         };
@@ -119,7 +122,7 @@ impl Page {
         (all, members)
     }
 
-    /// Bytes since the agent started. Those who gave most are named.
+    /// Returns the byte counts since the agent started, including those of the top senders.
     fn sources(&self) -> serde_json::Value {
         let metrics = &self.admin.metrics;
         let mut peers: Vec<_> = self.admin.tally.read(0, 0).peers.into_iter().collect();

@@ -1,5 +1,5 @@
-//! Lines for systemd's journal: `<4>` and the like in front, as sd-daemon(3) has it, so that `journalctl -p warning` finds
-//! them, and no time, which the journal adds.
+//! Formats lines for systemd's journal. A priority prefix such as `<4>` (sd-daemon(3)) makes
+//! `journalctl -p warning` work. The journal adds the time itself.
 
 use std::fmt;
 use std::io;
@@ -9,11 +9,11 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The number that the journal has for errors.
+/// The journal's priority for errors.
 const ERROR: u8 = 3;
 
-/// Whether stderr goes to the journal. The variable alone does not tell: it is inherited by those whose stderr goes
-/// elsewhere.
+/// Returns whether stderr goes to the journal. The variable alone is not enough, because processes
+/// with a redirected stderr inherit it.
 #[must_use]
 pub fn is_stderr() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").ok();
@@ -23,14 +23,14 @@ pub fn is_stderr() -> bool {
         .is_some_and(|(stream, stderr)| is_stream(&stream, stderr.st_dev, stderr.st_ino))
 }
 
-/// Whether `JOURNAL_STREAM` names this device and inode.
+/// Returns whether `JOURNAL_STREAM` names this device and inode.
 fn is_stream(named: &str, device: u64, inode: u64) -> bool {
     named
         .split_once(':')
         .is_some_and(|(on, file)| on.parse() == Ok(device) && file.parse() == Ok(inode))
 }
 
-/// What ends a program, for stderr: the journal is to know each line of it as an error.
+/// Formats a fatal message for stderr, so that the journal records each line as an error.
 #[must_use]
 pub fn last_words(text: &str) -> String {
     if is_stderr() {
@@ -47,7 +47,7 @@ fn weigh(text: &str, weight: u8) -> String {
         .join("\n")
 }
 
-/// Writes an event as another format does, with its weight in front.
+/// Wraps a format and prefixes each event with its priority.
 #[derive(Debug)]
 pub struct Weighted<F>(pub F);
 

@@ -1,5 +1,5 @@
-//! What is said in a line of the log, as text that does nothing to a terminal and is no line of its own. The library sees to that for
-//! messages alone, and names, URLs and errors of others are mostly beside them.
+//! Escapes log fields so that they cannot control a terminal or forge a line. `tracing` only
+//! escapes the message, but untrusted names, URLs and errors are mostly in other fields.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
-/// Writes fields as the library does.
+/// The default field formatter, with escaping.
 #[derive(Debug, Default)]
 pub(super) struct Plain(DefaultFields);
 

@@ -1,4 +1,4 @@
-//! The token of this machine's own agent, for users who may read it: whoever looks after a node asks its agent without more words.
+//! Finds the local agent's admin token, so that users who can read it need no extra option.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
@@ -10,21 +10,21 @@ use darter_config::{Config, host};
 use crate::cli::args::CONFIG_FILE;
 use crate::cli::config::variables;
 
-/// The tables of the kernel that have its sockets and their owners, as proc(5) describes them.
+/// The kernel's tables of sockets and their owners; see proc(5).
 const SOCKETS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
-/// The state of a socket that accepts connections.
+/// The state of a listening socket.
 const LISTENS: &str = "0A";
 
-/// The token for the admin port at `admin`, if the agent there is the one of this machine's configuration.
+/// Returns the configured token if `admin` is the admin port of the local agent.
 pub(super) fn token(admin: SocketAddr) -> Option<String> {
     let file =
         env::var_os("DARTER_CONFIG").map_or_else(|| PathBuf::from(CONFIG_FILE), PathBuf::from);
-    // The name of a variable of this command's own is none of a key.
+    // This variable belongs to the command line and is not a configuration key.
     let variables = variables().filter(|(name, _)| name != "DARTER_ADMIN");
     let config = Config::load(&file, variables).ok()?;
     let here = admin.port() == config.admin.listen.port() && host::has(admin.ip());
-    // While the agent is down another user could listen in its place.
+    // Another user could listen on the port while the agent is down.
     let agent = fs::metadata(&config.cache.dir).ok()?.uid();
     let known = SOCKETS
         .iter()
@@ -39,7 +39,7 @@ pub(super) fn token(admin: SocketAddr) -> Option<String> {
         .map(|token| token.expose().clone())
 }
 
-/// Who listens at a port, by a table of sockets.
+/// Returns the user IDs that listen on `port`, according to a socket table.
 fn owners(table: &str, port: u16) -> Vec<u32> {
     let port = format!(":{port:04X}");
     let owner = |line: &str| {

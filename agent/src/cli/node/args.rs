@@ -1,4 +1,4 @@
-//! What can be asked of `darter node`.
+//! The arguments of `darter node`.
 
 use std::path::PathBuf;
 
@@ -7,44 +7,47 @@ use darter_config::HostPort;
 
 use crate::cli::args::CONFIG_FILE;
 
-/// What `darter node` can do.
+/// The subcommands of `darter node`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Write the files with which a runtime pulls through the agent, once a probe through the agent has passed.
+    /// Probe the agent, then write the files that make a runtime pull through it.
     Configure(NodeConfigureArgs),
 }
 
 /// Arguments of `darter node configure`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct NodeConfigureArgs {
-    /// Whose files.
+    /// The container runtime to configure.
     #[arg(long, value_enum)]
     pub runtime: Runtime,
-    /// The agent's configuration.
+    /// The agent's configuration file.
     #[arg(long, value_name = "FILE", env = "DARTER_CONFIG", default_value = CONFIG_FILE)]
     pub config: PathBuf,
-    /// A registry, may be repeated; those of the agent's configuration unless told.
+    /// A registry to configure; can be repeated. Defaults to those in the agent's configuration.
     #[arg(long = "registry", value_name = "HOST")]
     pub registries: Vec<HostPort>,
-    /// containerd alone: whose, where a host has several; found by what is there unless told.
+    /// The containerd installation to configure, if the host has several. Detected by default
+    /// (containerd only).
     #[arg(long, value_enum)]
     pub containerd: Option<Containerd>,
-    /// docker alone: a registry that is asked past the agent, may be repeated. The agent's own image has to come from one.
+    /// A registry that bypasses the agent; can be repeated. The agent's own image must come from
+    /// such a registry (docker only).
     #[arg(long = "no-proxy", value_name = "HOST")]
     pub no_proxy: Vec<HostPort>,
-    /// An image whose manifest is asked for as well before anything is written.
+    /// Also request this image's manifest through the agent before writing anything.
     #[arg(long, value_name = "IMAGE")]
     pub probe: Option<String>,
-    /// Then have the runtime pull this image, one that it does not have yet, and see whether it comes through the agent.
+    /// Afterwards, pull this image and check that it comes through the agent. The runtime must not
+    /// have it yet.
     #[arg(long, value_name = "IMAGE")]
     pub pull: Option<String>,
-    /// Write without asking the agent first.
+    /// Write the files without probing the agent.
     #[arg(long, conflicts_with = "probe")]
     pub force: bool,
-    /// Put everything back as it was.
+    /// Restore the original files.
     #[arg(long, conflicts_with_all = ["registries", "containerd", "no_proxy", "probe", "pull", "force"])]
     pub undo: bool,
-    /// Work on the files below this folder.
+    /// Treat this directory as the root of the file system.
     #[arg(long, value_name = "DIR", default_value = "/")]
     pub root: PathBuf,
 }
@@ -52,7 +55,7 @@ pub struct NodeConfigureArgs {
 /// A container runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Runtime {
-    /// containerd, and with it Kubernetes and nerdctl.
+    /// containerd, as used by Kubernetes and nerdctl.
     Containerd,
     /// dockerd.
     Docker,
@@ -61,22 +64,22 @@ pub enum Runtime {
     Crio,
 }
 
-/// Whose containerd.
+/// A containerd installation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Containerd {
-    /// The host's own, with its files in /etc/containerd.
+    /// The host's own containerd, configured in /etc/containerd.
     System,
-    /// That of k3s.
+    /// The containerd of k3s.
     K3s,
-    /// That of RKE2.
+    /// The containerd of RKE2.
     Rke2,
-    /// That of k0s.
+    /// The containerd of k0s.
     K0s,
-    /// That of MicroK8s.
+    /// The containerd of MicroK8s.
     Microk8s,
 }
 
-/// The name of a value on the command line.
+/// Returns the command-line name of a value.
 pub(super) fn name(value: &impl ValueEnum) -> String {
     value
         .to_possible_value()

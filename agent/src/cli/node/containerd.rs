@@ -1,4 +1,5 @@
-//! containerd: `hosts.toml` of each registry, where the agent is asked first and the registry if it does not answer.
+//! containerd: a `hosts.toml` per registry that lists the agent first and falls back to the
+//! registry.
 
 mod settings;
 mod system;
@@ -19,17 +20,18 @@ use settings::{PLUGINS, Settings};
 
 const CONFIG: &str = "/etc/containerd/config.toml";
 
-/// Where containerd's documentation has the folders of registries.
+/// The registry directory that containerd's documentation uses.
 const CERTS: &str = "/etc/containerd/certs.d";
 
 const K0S: &str = "/etc/k0s/containerd.toml";
 
-/// What k0s merges into the configuration that it writes, and where its documentation has the folders of registries.
+/// The drop-ins that k0s merges into its generated configuration. Its documentation puts the
+/// registry directories here too.
 const K0S_DROP_INS: &str = "/etc/k0s/containerd.d";
 
 const MICROK8S: &str = "/var/snap/microk8s/current/args";
 
-/// What there is where a containerd of some kind is installed.
+/// The paths that identify each kind of containerd installation.
 const MARKS: [(Containerd, &[&str]); 5] = [
     (Containerd::System, &[CONFIG]),
     (
@@ -44,7 +46,7 @@ const MARKS: [(Containerd, &[&str]); 5] = [
     (Containerd::Microk8s, &[MICROK8S]),
 ];
 
-/// What containerd needs.
+/// Plans the files for containerd.
 pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     let (root, mut plan) = (&setup.root, Plan::default());
     let kind = setup.args.containerd.map_or_else(|| found(root), Ok)?;
@@ -66,7 +68,7 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
                     let folder = Path::new(K0S_DROP_INS).join("certs.d");
                     let file = format!("{K0S_DROP_INS}/registry.toml");
                     let effect = format!(
-                        "k0s names no config_path. {}",
+                        "k0s sets no config_path. {}",
                         setting(&file, "k0s", &folder)
                     );
                     Lookup {
@@ -85,7 +87,9 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         let hosts = Hosts::find(root, folder, behind, &reference(host))?;
         let hidden = hosts.hidden().filter(|_| !hosts.document.is_empty()).map(|from| {
             let (own, from) = (hosts.folder.display(), from.display());
-            format!("{own} begins as a copy of {from}, which counts for {host} no more: change both from now on")
+            format!(
+                "{own} begins as a copy of {from}, which no longer applies to {host}: make future \
+                 changes in both")
         });
         plan.notes.extend(hidden);
         let own = hosts.folder.clone();
@@ -100,14 +104,14 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     Ok(plan)
 }
 
-/// Where containerd looks for the folders of registries.
+/// The directories in which containerd looks up registries.
 #[derive(Debug, Default)]
 struct Lookup {
-    /// First the one that counts most.
+    /// In order of precedence.
     folders: Vec<PathBuf>,
-    /// The folder that it may take them for, if there are several: their list, read as one path.
+    /// The whole list as a single path, for versions that misread several directories as one.
     taken_for_one: Option<PathBuf>,
-    /// What has to be done before it looks there, if it is not enough to write the files.
+    /// The steps needed before containerd reads these directories, if any.
     effect: Option<String>,
 }
 
@@ -120,7 +124,7 @@ impl Lookup {
     }
 }
 
-/// Whose containerd this host has.
+/// Detects the kind of containerd on this host.
 fn found(root: &Root) -> anyhow::Result<Containerd> {
     let there = |marks: &[&str]| marks.iter().any(|mark| root.at(Path::new(mark)).exists());
     let found: Vec<_> = MARKS
@@ -137,14 +141,14 @@ fn found(root: &Root) -> anyhow::Result<Containerd> {
                 .map(|kind| format!("--containerd {}", name(kind)))
                 .collect();
             bail!(
-                "this host has more than one containerd; say which is meant: {}",
+                "this host has more than one containerd; choose one with {}",
                 several.join(" or ")
             )
         }
     }
 }
 
-/// The folders of registries that `file` names in `config_path`.
+/// Parses the `config_path` of `file` into registry directories.
 fn folders(file: &Path, paths: &str) -> anyhow::Result<Vec<PathBuf>> {
     let folders: Vec<_> = paths
         .split(':')
@@ -157,21 +161,22 @@ fn folders(file: &Path, paths: &str) -> anyhow::Result<Vec<PathBuf>> {
     {
         Some(upwards) => {
             let (file, upwards) = (file.display(), upwards.display());
-            bail!("config_path in {file} goes upwards: {upwards}. Name the folder directly")
+            bail!("config_path in {file} contains '..': {upwards}. Use the direct path")
         }
         None => Ok(folders),
     }
 }
 
-/// What to write into a new file of containerd's so that it looks into a folder.
+/// Returns instructions for a new containerd file that sets `config_path` to `folder`.
 fn setting(file: &str, service: &str, folder: &Path) -> String {
     let (plugin, folder) = (PLUGINS[2], folder.display());
     format!(
-        "Add this to {file} and restart {service}:\nversion = 3\n[plugins.\"{plugin}\".registry]\n  config_path = \"{folder}\""
+        "Add this to {file} and restart {service}:\nversion = 3\n\
+         [plugins.\"{plugin}\".registry]\n  config_path = \"{folder}\""
     )
 }
 
-/// A registry's `hosts.toml` with the agent before all others.
+/// Returns a registry's `hosts.toml` with the agent as the first host.
 fn with_agent(
     setup: &Setup<'_>,
     hosts: Hosts,
@@ -193,8 +198,8 @@ fn with_agent(
     Ok(Wanted::merged(path, document.to_string(), hosts.mode))
 }
 
-/// The same below the folder that containerd may take the others for: a link to a registry's own folder, unless something is
-/// there already.
+/// Plans the entry below the misread path: a link to the registry's own directory, unless an entry
+/// already exists.
 fn in_one(
     setup: &Setup<'_>,
     one: &Path,
@@ -208,8 +213,8 @@ fn in_one(
     match &there.from {
         None => {
             let told = format!(
-                "{} holds links for the pulls of Kubernetes: containerd from 2.1 to 2.4 takes the folders of its config_path for one \
-                 with that name (containerd issue 12808)",
+                "{} holds links for Kubernetes pulls: containerd 2.1 to 2.4 reads the directory \
+                 list in its config_path as this single path (containerd issue 12808)",
                 one.display()
             );
             if !notes.contains(&told) {
@@ -224,7 +229,7 @@ fn in_one(
     }
 }
 
-/// Puts a host before all others, unless it is there.
+/// Inserts a host before all others, unless it is already listed.
 fn insert(
     path: &Path,
     document: &mut DocumentMut,
@@ -243,19 +248,19 @@ fn insert(
     let hosts = hosts.as_table_mut();
     let hosts = hosts.with_context(|| {
         format!(
-            "host in {} is not a table of hosts, so it is left alone",
+            "host in {} is not a table of hosts, so the file was left unchanged",
             path.display()
         )
     })?;
     if !hosts.contains_key(url) {
-        // Hosts are asked in the order of the file.
+        // Hosts are tried in file order.
         agent.set_position(first.map(|first| first - 1));
         hosts.insert(url, Item::Table(agent));
     }
     Ok(())
 }
 
-/// The first place in the file of a table below this one.
+/// Returns the file position of the first subtable.
 fn first_position(table: &Table) -> Option<isize> {
     table
         .iter()

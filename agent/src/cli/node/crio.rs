@@ -1,7 +1,8 @@
-//! CRI-O, podman, buildah, skopeo: a drop-in of `registries.conf` with the agent as a mirror.
+//! CRI-O, podman, buildah and skopeo: a `registries.conf` drop-in with the agent as a mirror.
 //!
-//! These clients do not say which registry they mean, so each registry has a port of the agent to itself: that of the proxy
-//! for `registry_mirror.remote`, and one for each of `registry_mirror.listeners`.
+//! These clients do not name the registry in their requests, so each registry needs its own port on
+//! the agent. `registry_mirror.remote` uses the proxy's port, and each of
+//! `registry_mirror.listeners` has its own.
 
 mod rules;
 
@@ -18,13 +19,13 @@ use super::hosts::CERT_FILE;
 use super::record::Root;
 use super::{Plan, Setup, Wanted, certificate, local, reference, same_registry, toml};
 
-/// Of these the first one counts that is there.
+/// The main configuration. The first file that exists is used.
 const MAIN: [&str; 2] = [
     "/etc/containers/registries.conf",
     "/usr/share/containers/registries.conf",
 ];
 
-/// The folders of drop-ins. Of two files with the same name the one in the later folder counts.
+/// The drop-in directories. If two files have the same name, the later directory wins.
 const FOLDERS: [&str; 4] = [
     "/usr/share/containers/registries.conf.d",
     "/usr/share/containers/registries.rootful.conf.d",
@@ -35,13 +36,13 @@ const FOLDERS: [&str; 4] = [
 const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
 const CERTS: &str = "/etc/containers/certs.d";
 
-/// Where ports are taken from for mirrors: behind the one that the proxy has by default.
+/// The first port to suggest for mirrors, just after the proxy's default port.
 const FIRST_PORT: u16 = 65002;
 
 /// The first line of the drop-in.
 const HEAD: &str = "# Written by darter node configure; --undo takes it back.\n";
 
-/// A port of the agent that is the mirror of one registry.
+/// An agent port that mirrors one registry.
 #[derive(Clone, Debug)]
 pub(super) struct Mirror {
     pub(super) at: SocketAddr,
@@ -50,7 +51,7 @@ pub(super) struct Mirror {
     plain: bool,
 }
 
-/// The mirrors that the agent is. What it takes for the registry unless told serves docker alone, so it is none of them.
+/// Returns the agent's mirrors. The default remote is excluded, because it only serves docker.
 pub(super) fn mirrors(config: &Config) -> Vec<Mirror> {
     let remote = config
         .registry_mirror
@@ -74,7 +75,7 @@ pub(super) fn mirrors(config: &Config) -> Vec<Mirror> {
     own.chain(further).filter_map(mirror).collect()
 }
 
-/// What CRI-O needs.
+/// Plans the files for CRI-O.
 pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     let (root, there, mut plan) = (&setup.root, mirrors(&setup.config), Plan::default());
     let files = files(root)?;
@@ -118,7 +119,7 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
             plan.files.push(Wanted::own(path, certificate(cert)?));
         }
     }
-    // What an earlier run has written may have to go.
+    // Entries from an earlier run may need to be removed.
     let written = root
         .read(Path::new(DROP_IN))?
         .is_some_and(|text| text.starts_with(HEAD));
@@ -133,7 +134,8 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     Ok(plan)
 }
 
-/// Everything else that these clients read when root runs them, in the order of containers-registries.conf(5).
+/// Returns the other files that these clients read as root, in the order of
+/// containers-registries.conf(5).
 fn files(root: &Root) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
     let mut drop_ins = BTreeMap::new();
     for folder in FOLDERS {
@@ -154,7 +156,7 @@ fn files(root: &Root) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
     main.into_iter().chain(others).map(read).collect()
 }
 
-/// What to do for registries that no port of the agent stands for.
+/// Returns instructions for registries that have no mirror port.
 pub(super) fn unmirrored(config: &Config, hosts: &[HostPort]) -> String {
     let taken: Vec<u16> = config
         .registry_mirror
@@ -177,19 +179,20 @@ pub(super) fn unmirrored(config: &Config, hosts: &[HostPort]) -> String {
     });
     let names: Vec<_> = hosts.iter().map(HostPort::to_string).collect();
     let section = if config.is_given("registry_mirror") {
-        ", to the section that it has already"
+        ", under the existing section"
     } else {
         ""
     };
     format!(
-        "CRI-O and podman do not say which registry they mean, and no port of the agent is the mirror of {}. Add this to the agent's \
-         configuration{section}, restart the agent, and run this again\nregistry_mirror:\n  listeners:{}",
+        "CRI-O and podman do not name the registry in their requests, and no port of the agent \
+         mirrors {}. Add this to the agent's configuration{section}, restart the agent, and run \
+         this again\nregistry_mirror:\n  listeners:{}",
         names.join(", "),
         lines.collect::<String>()
     )
 }
 
-/// The agent as a mirror. `insecure` is plain HTTP, on this host alone.
+/// Returns the mirror entry for the agent. `insecure` allows plain HTTP, which stays on this host.
 fn entry(setup: &Setup<'_>, mirror: &Mirror) -> String {
     let insecure = if setup.tls_cert().is_none() {
         "insecure = true\n"
@@ -202,10 +205,11 @@ fn entry(setup: &Setup<'_>, mirror: &Mirror) -> String {
     )
 }
 
-/// Whether another file has the agent as a mirror of the registry.
+/// Returns whether another file lists the agent as a mirror of the registry.
 ///
 /// # Errors
-/// If it speaks of the registry without the agent: of two entries one would be ignored, with all that it says.
+/// Fails if the file configures the registry without the agent. With two entries, one would be
+/// ignored entirely.
 fn foreign(
     setup: &Setup<'_>,
     file: &Path,
@@ -215,7 +219,8 @@ fn foreign(
     let shown = file.display();
     if document.get("registries").is_some() {
         bail!(
-            "{shown} is of the format's version 1, which cannot be mixed with drop-ins: turn it into [[registry]] entries first"
+            "{shown} uses version 1 of the format, which cannot be mixed with drop-ins: convert it \
+             to [[registry]] entries first"
         );
     }
     let registry = reference(&mirror.registry);
@@ -231,14 +236,15 @@ fn foreign(
     }
     asked.extend(rules::text(own, "location"));
     bail!(
-        "{shown} has settings of {registry} already, which a second entry would put out of force. Add the mirror there, as the \
-         first, and run this again:\n{}{}",
+        "{shown} already has settings for {registry}, which a second entry would override. Add \
+         this there as the first mirror, and run this again:\n{}{}",
         entry(setup, mirror),
         around(setup, mirror, asked.first())
     )
 }
 
-/// What the agent's own configuration needs, where another host is asked `first` for a registry's images.
+/// Returns the configuration that the agent needs if another host is tried `first` for a registry's
+/// images.
 fn around(setup: &Setup<'_>, mirror: &Mirror, first: Option<&String>) -> String {
     let registry = reference(&mirror.registry);
     let via = setup
@@ -255,7 +261,7 @@ fn around(setup: &Setup<'_>, mirror: &Mirror, first: Option<&String>) -> String 
             (host, format!("/{path}"))
         });
     format!(
-        "\nIt has {first} asked first, which the agent would go around unless its own configuration says\nregistries:\n  \
-         \"{registry}\": {{via: \"https://{host}/v2{path}\"}}"
+        "\nThat file tries {first} first. The agent would bypass it unless its own configuration \
+         has\nregistries:\n  \"{registry}\": {{via: \"https://{host}/v2{path}\"}}"
     )
 }

@@ -1,6 +1,7 @@
-//! dockerd: `HTTPS_PROXY` by a drop-in of its unit, and the agent's CA for the hosts whose TLS the agent ends.
+//! dockerd: a unit drop-in that sets `HTTPS_PROXY`, and the agent's CA for hijacked hosts.
 //!
-//! Not `registry-mirrors`: docker asks mirrors for the hub's images alone, and without credentials.
+//! `registry-mirrors` is not used, because docker only uses mirrors for Docker Hub, and without
+//! credentials.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ const DROP_IN: &str = "/etc/systemd/system/docker.service.d/darter.conf";
 pub(super) const DAEMON: &str = "/etc/docker/daemon.json";
 const CERTS: &str = "/etc/docker/certs.d";
 
-/// Where systemd looks for units, what is said later first.
+/// systemd's unit directories, lowest precedence first.
 const UNITS: [&str; 4] = [
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
@@ -26,10 +27,10 @@ const UNITS: [&str; 4] = [
     "/etc/systemd/system",
 ];
 
-/// Asked without the agent: this host.
+/// Requests to this host bypass the agent.
 const NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
 
-/// What docker needs.
+/// Plans the files for docker.
 pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     let (config, root, no_proxy) = (&setup.config, &setup.root, &setup.args.no_proxy);
     let plain = plain(root, config, no_proxy)?;
@@ -41,7 +42,8 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         .collect();
     if config.hijack.identity.is_none() && !over_tls.is_empty() {
         bail!(
-            "docker gets nothing from the swarm unless the agent ends its TLS: set hijack (darter gen-ca makes a CA)"
+            "docker can only use the swarm if the agent terminates its TLS: set hijack (darter \
+             gen-ca creates a CA)"
         );
     }
     let daemon = daemon(root)?;
@@ -51,8 +53,9 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
         .find(|past| registries.iter().any(|host| same_registry(host, past)))
     {
         bail!(
-            "{both} is to be asked past the agent (--no-proxy), so that none of its images would come from the swarm. Leave it \
-             out of --no-proxy or of the registries; the agent's own image may come from another registry, or be pulled before"
+            "{both} bypasses the agent (--no-proxy), so none of its images would come from the \
+             swarm. Remove it from --no-proxy or from the registries; the agent's own image can \
+             come from another registry or be pulled in advance"
         );
     }
     let ours = setup.url();
@@ -79,14 +82,16 @@ pub(super) fn plan(setup: &Setup<'_>) -> anyhow::Result<Plan> {
     }
     for pattern in config.hijack.hosts.iter().filter(|pattern| pattern.below) {
         plan.notes.push(format!(
-            "docker knows no {pattern}: name its registries with --registry, each gets the CA"
+            "docker does not support {pattern}: list the matching registries with --registry to \
+             install the CA for each"
         ));
     }
     Ok(plan)
 }
 
-/// What docker may ask over plain HTTP, which is registries and networks: `HTTPS_PROXY` does not hold for them. Not those whose TLS the
-/// agent ends, since docker tries that first, and not those that are asked past the agent anyway.
+/// Returns the registries and networks that docker may reach over plain HTTP, where `HTTPS_PROXY`
+/// does not apply. Excludes hijacked hosts, because docker tries TLS first, and hosts that bypass
+/// the agent.
 pub(super) fn plain(
     root: &Root,
     config: &Config,
@@ -122,14 +127,15 @@ pub(super) fn plain(
     Ok(plain)
 }
 
-/// Whether a list of registries and networks names one.
+/// Returns whether a list of registries and networks names `host`.
 fn has(listed: &[String], host: &HostPort) -> bool {
     listed
         .iter()
         .any(|it| it.parse().is_ok_and(|it| same_registry(&it, host)))
 }
 
-/// The registries whose TLS the agent ends: those that are meant, and Docker's hub if it is one.
+/// Returns the registries whose TLS the agent terminates: the selected ones, plus Docker Hub if it
+/// is hijacked.
 fn hijacked(
     config: &Config,
     mut registries: Vec<HostPort>,
@@ -140,12 +146,14 @@ fn hijacked(
         port: None,
     };
     if is_hijacked(config, &hub) {
-        // Without that store docker looks for no certificate of its hub, and every pull from there would fail.
+        // Without that store docker loads no certificate for Docker Hub, so every pull from it
+        // would fail.
         if daemon.pointer("/features/containerd-snapshotter") != Some(&Value::Bool(true)) {
             bail!(
-                "hijack.hosts has Docker's hub, for which docker takes a certificate only with containerd's image store. If \
-                 docker info names io.containerd.snapshotter.v1, put \"features\": {{\"containerd-snapshotter\": true}} into \
-                 {DAEMON}, which then changes nothing, and run this again; if not, take {} out of hijack.hosts",
+                "hijack.hosts includes Docker Hub, for which docker only accepts a custom CA with \
+                 containerd's image store. If docker info shows io.containerd.snapshotter.v1, put \
+                 \"features\": {{\"containerd-snapshotter\": true}} into {DAEMON} (this changes \
+                 nothing in that case) and run this again; otherwise remove {} from hijack.hosts",
                 HUB[1]
             );
         }
@@ -156,7 +164,7 @@ fn hijacked(
     match registries.iter().find(|host| !is_hijacked(config, host)) {
         Some(host) if reference(host) == HUB[0] => {
             bail!(
-                "docker asks {} for images of its hub, which is not in hijack.hosts",
+                "docker asks {} for Docker Hub images, but that host is not in hijack.hosts",
                 HUB[1]
             )
         }
@@ -165,7 +173,7 @@ fn hijacked(
     }
 }
 
-/// Whether the agent ends the TLS of a registry.
+/// Returns whether the agent terminates a registry's TLS.
 pub(super) fn is_hijacked(config: &Config, host: &HostPort) -> bool {
     let name = if reference(host) == HUB[0] {
         HUB[1]
@@ -179,8 +187,9 @@ pub(super) fn is_hijacked(config: &Config, host: &HostPort) -> bool {
         .any(|pattern| pattern.matches(name, host.port.unwrap_or(443)))
 }
 
-/// Has docker trust the agent's CA for a registry. Newer dockers read the folder as containerd does: a `hosts.toml` there
-/// puts the `*.crt` beside it out of force, so it has to name the CA itself.
+/// Makes docker trust the agent's CA for a registry. Newer versions read the directory as
+/// containerd does: a `hosts.toml` overrides the `*.crt` files beside it, so it must list the CA
+/// itself.
 fn trust(
     root: &Root,
     host: &HostPort,
@@ -219,7 +228,8 @@ fn trust(
         .filter(|url| !is_ours(url))
     {
         plan.notes.push(format!(
-            "{} has docker ask {first} first for {host}: that is not in hijack.hosts, so nothing of it comes from the swarm",
+            "{} makes docker ask {first} first for {host}; that host is not in hijack.hosts, so it \
+             bypasses the swarm",
             path.display()
         ));
     }
@@ -243,7 +253,7 @@ fn trust(
     Ok(())
 }
 
-/// Adds a certificate to those that are trusted for a host.
+/// Adds a certificate to a host's trusted CAs.
 fn add_ca(host: &mut Table, cert: &str) {
     let there = host.get("ca").and_then(Item::as_value);
     let mut trusted = match there {
@@ -260,7 +270,7 @@ fn add_ca(host: &mut Table, cert: &str) {
     }
 }
 
-/// The drop-in of docker's unit. What it names already as asked past the agent stays so.
+/// Returns the drop-in for docker's unit. Hosts that already bypass the agent stay in its list.
 fn drop_in(
     root: &Root,
     ours: &str,
@@ -324,8 +334,9 @@ fn drop_in(
         _ if plain.is_empty() => String::new(),
         Some((at, other)) => {
             notes.push(format!(
-                "docker asks {} over plain HTTP, and through {other}, since {} sets HTTP_PROXY: nothing of it comes from the swarm. To \
-                 change that, remove HTTP_PROXY there and run this again",
+                "docker reaches {} over plain HTTP through {other}, since {} sets HTTP_PROXY, so \
+                 these pulls bypass the swarm. To change that, remove HTTP_PROXY there and run \
+                 this again",
                 plain.join(", "),
                 at.display()
             ));
@@ -337,22 +348,25 @@ fn drop_in(
         ),
     };
     Ok(format!(
-        "# Written by darter node configure; --undo takes it back.\n[Unit]\n# The socket and not the service: connections \
-         wait in it until the agent is there.\nWants=darter-proxy.socket\nAfter=darter-proxy.socket\n\n[Service]\n\
-         Environment=\"HTTPS_PROXY={ours}\"\n{http_proxy}{no_proxy}"
+        "# Written by darter node configure; --undo takes it back.\n[Unit]\n# The socket and not \
+         the service: connections wait in it until the agent is there.\nWants=darter-proxy.socket\n\
+         After=darter-proxy.socket\n\n[Service]\nEnvironment=\"HTTPS_PROXY={ours}\"\n\
+         {http_proxy}{no_proxy}"
     ))
 }
 
-/// docker asks one proxy. The one that it has so far becomes the agent's own proxy.
+/// Returns the error for an existing proxy. docker supports only one, so the agent must use the
+/// existing one as its upstream proxy.
 fn other_proxy(sets: &str, other: &str) -> anyhow::Error {
     anyhow!(
-        "{sets}, and the agent has to take its place. The agent can go through that proxy itself: put it into the agent's \
-         environment (systemctl edit darter.service, with the lines [Service] and Environment=\"HTTPS_PROXY={other}\"), restart \
-         the agent, then remove it here and run this again"
+        "{sets}, and the agent must replace that proxy. The agent can use that proxy itself: put \
+         it into the agent's environment (systemctl edit darter.service, with the lines [Service] \
+         and Environment=\"HTTPS_PROXY={other}\"), restart the agent, then remove it here and run \
+         this again"
     )
 }
 
-/// What `daemon.json` says.
+/// Reads `daemon.json`.
 fn daemon(root: &Root) -> anyhow::Result<Value> {
     let Some(text) = root
         .read(Path::new(DAEMON))?
@@ -363,7 +377,7 @@ fn daemon(root: &Root) -> anyhow::Result<Value> {
     serde_json::from_str(&text).with_context(|| format!("{DAEMON} is not JSON"))
 }
 
-/// Whether containers outlive a restart of docker.
+/// Returns whether containers survive a restart of docker.
 pub(super) fn live_restore(root: &Root) -> anyhow::Result<bool> {
     if daemon(root)?.get("live-restore") == Some(&Value::Bool(true)) {
         return Ok(true);
@@ -373,7 +387,7 @@ pub(super) fn live_restore(root: &Root) -> anyhow::Result<bool> {
         .any(|flag| matches!(flag.as_str(), "--live-restore" | "--live-restore=true")))
 }
 
-/// What docker is started with, as words.
+/// Returns the words of docker's command line.
 fn flags(root: &Root) -> anyhow::Result<Vec<String>> {
     let mut flags = Vec::new();
     for file in unit_files(root)? {
@@ -388,7 +402,7 @@ fn flags(root: &Root) -> anyhow::Result<Vec<String>> {
     Ok(flags)
 }
 
-/// What the unit's other files put into docker's environment, and which of them.
+/// Returns the variables that the unit's other files set, each with its file.
 fn environment(root: &Root) -> anyhow::Result<BTreeMap<String, (PathBuf, String)>> {
     let mut environment = BTreeMap::new();
     for file in unit_files(root)?
@@ -427,7 +441,7 @@ fn environment(root: &Root) -> anyhow::Result<BTreeMap<String, (PathBuf, String)
     Ok(environment)
 }
 
-/// Every file that may say something of docker's unit, what counts most last.
+/// Returns all files that can configure docker's unit. Later files take precedence.
 fn unit_files(root: &Root) -> anyhow::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for units in UNITS {
@@ -437,7 +451,7 @@ fn unit_files(root: &Root) -> anyhow::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// The words of a line of a unit, without their quotes.
+/// Splits a line of a unit file into words and removes the quotes.
 fn words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), String::new(), None);
     for c in line.chars() {

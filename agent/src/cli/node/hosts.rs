@@ -1,5 +1,5 @@
-//! The `hosts.toml` of a registry: where containerd looks for it, and what it says there. docker with containerd's image
-//! store looks in the same way, below a folder of its own.
+//! Finds and reads a registry's `hosts.toml` as containerd does. With containerd's image store,
+//! docker does the same in its own directory.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,32 +11,33 @@ use super::record::Root;
 use super::toml;
 use crate::cli::file;
 
-/// The file in a registry's folder.
+/// The file in a registry's directory.
 pub(super) const FILE: &str = "hosts.toml";
 
-/// The agent's CA in docker's folders: it goes with `--undo` for docker, so nobody else may count on it.
+/// The agent's CA in docker's directories. `--undo` for docker removes it, so nothing else may
+/// depend on it.
 pub(super) const CERT_FILE: &str = "darter.crt";
 
-/// The folder for registries that have none.
+/// The directory for registries without their own.
 const DEFAULT: &str = "_default";
 
-/// What holds for a registry, and where it can be said otherwise.
+/// A registry's effective settings and the directory in which to change them.
 #[derive(Debug)]
 pub(super) struct Hosts {
-    /// The registry's own folder. It need not exist.
+    /// The registry's own directory, which may not exist.
     pub(super) folder: PathBuf,
-    /// The folder that counts now, if there is any.
+    /// The directory that currently applies, if any.
     pub(super) from: Option<PathBuf>,
-    /// Whether that one has a `hosts.toml`. If not, `document` says what its certificates mean.
+    /// Whether `from` has a `hosts.toml`. Otherwise `document` is derived from its certificates.
     pub(super) written: bool,
     pub(super) document: DocumentMut,
-    /// The permissions of a new file: a copy holds the secrets of its original.
+    /// The permissions for a new file. A copy contains the secrets of its original.
     pub(super) mode: u32,
 }
 
 impl Hosts {
-    /// Looks for a registry as containerd does: the first folder that exists counts, whatever is in it. `folder` has the
-    /// folders of registries, `behind` are others of its kind that come after it.
+    /// Looks up a registry as containerd does: the first existing directory wins, whatever it
+    /// contains. `folder` is searched first, then `behind`.
     pub(super) fn find(
         root: &Root,
         folder: &Path,
@@ -81,13 +82,14 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// The folder whose place a new file takes, so that nothing in it counts for the registry any more.
+    /// Returns the directory that a new file would shadow for this registry.
     pub(super) fn hidden(&self) -> Option<&Path> {
         self.from.as_deref().filter(|from| *from != self.folder)
     }
 }
 
-/// What a folder without `hosts.toml` means: `*.crt` are trusted, `*.cert` are shown, with the `*.key` of the same name.
+/// Derives the settings of a directory without `hosts.toml`: `*.crt` files are CAs, and `*.cert`
+/// files are client certificates with a matching `*.key`.
 fn certificates(root: &Root, folder: &Path) -> anyhow::Result<DocumentMut> {
     let mut document = DocumentMut::new();
     let trusted = root
@@ -112,7 +114,7 @@ fn certificates(root: &Root, folder: &Path) -> anyhow::Result<DocumentMut> {
     Ok(document)
 }
 
-/// Names the files of a copy by their whole paths: the original names them from its own folder.
+/// Makes the paths in a copy absolute, because they are relative to the original's directory.
 fn absolute(table: &mut Table, folder: &Path) {
     for key in ["ca", "client"] {
         if let Some(paths) = table.get_mut(key).and_then(Item::as_value_mut) {

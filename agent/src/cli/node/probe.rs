@@ -1,6 +1,7 @@
-//! Whether the agent delivers what a runtime is about to ask it for: asked in the way of that runtime.
+//! Checks that the agent works, by sending requests as the runtime will.
 //!
-//! A runtime that is pointed at an agent which does not work cannot pull, not even the agent's own image (spegel#739).
+//! A runtime that points at a broken agent cannot pull anything, not even the agent's own image
+//! (spegel#739).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,17 +16,19 @@ use tokio::time::{Instant, sleep};
 use super::args::Runtime;
 use super::{HUB, Setup, crio, docker, local, reference, same_registry};
 
-/// How long an agent may take to be ready after its start: it looks for members for three seconds at most.
+/// The time allowed for a new agent to become ready. It looks for members for up to three seconds.
 const START_PATIENCE: Duration = Duration::from_secs(10);
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
-/// What a client of images accepts as a manifest.
-const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
-                         application/vnd.docker.distribution.manifest.list.v2+json, \
-                         application/vnd.docker.distribution.manifest.v2+json";
+/// The manifest types that image clients accept.
+const MANIFESTS: &str =
+    "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+     application/vnd.docker.distribution.manifest.list.v2+json, \
+     application/vnd.docker.distribution.manifest.v2+json";
 
-/// Asks the agent whether it is ready, and through it every registry for an answer, and for the manifest of `--probe`. Returns the hosts
-/// of the agent's configuration that turn out to be no registries, each with a sentence that says so.
+/// Checks that the agent is ready, that every registry responds through it, and that the `--probe`
+/// manifest is available. Returns the configured hosts that turn out not to be registries, each
+/// with an explanation.
 pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<Vec<(HostPort, String)>> {
     let (runtime, registries) = (setup.args.runtime, &setup.registries);
     let address = local(setup.config.admin.listen);
@@ -33,11 +36,11 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<Vec<(HostPort, Stri
     loop {
         match ask(&admin, "/readyz", &format!("the agent at {address}")).await? {
             StatusCode::OK => break,
-            // It has just been started.
+            // The agent has just started.
             StatusCode::SERVICE_UNAVAILABLE if asked.elapsed() < START_PATIENCE => {
                 sleep(ASK_AGAIN).await
             }
-            status => bail!("the agent is not ready: /readyz was answered {status}"),
+            status => bail!("the agent is not ready: /readyz returned {status}"),
         }
     }
     let mut others = Vec::new();
@@ -46,18 +49,18 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<Vec<(HostPort, Stri
         let client = client(setup, host)?;
         let status = ask(&client, &path(runtime, &name, "/v2/"), &name).await?;
         match status {
-            // A registry that wants credentials is one that answers.
+            // A 401 shows that the registry is reachable.
             StatusCode::OK | StatusCode::UNAUTHORIZED => {}
-            // The agent has files of web servers as well.
+            // The agent also serves files from plain web servers.
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN | StatusCode::METHOD_NOT_ALLOWED
                 if setup.args.registries.is_empty() =>
             {
                 let why = format!(
-                    "left out: {name} answers /v2/ with {status}, so it is taken for a web server with files"
+                    "left out: {name} answers /v2/ with {status}, so it is treated as a file server"
                 );
                 others.push((host.clone(), why));
             }
-            _ => bail!("{name}: /v2/ was answered {status} through the agent"),
+            _ => bail!("{name}: /v2/ returned {status} through the agent"),
         }
     }
     if !others.is_empty() && others.len() == registries.len() {
@@ -74,19 +77,19 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<Vec<(HostPort, Stri
         .iter()
         .find_map(|host| manifest(image.strip_prefix(&reference(host))?).map(|path| (host, path)));
     let Some((host, manifest)) = parsed else {
-        bail!("{image} is no image of a registry that is configured");
+        bail!("{image} is not an image of a configured registry");
     };
     let client = client(setup, host)?;
     match ask(&client, &path(runtime, &reference(host), &manifest), image).await? {
         StatusCode::OK => Ok(others),
         StatusCode::UNAUTHORIZED => {
-            bail!("{image} is not given without credentials; --probe takes a public one")
+            bail!("{image} requires credentials; --probe needs a public image")
         }
-        status => bail!("{image}: the manifest was answered {status} through the agent"),
+        status => bail!("{image}: the manifest request returned {status} through the agent"),
     }
 }
 
-/// `/REPOSITORY:TAG` or `/REPOSITORY@DIGEST` as the path of a manifest.
+/// Converts `/REPOSITORY:TAG` or `/REPOSITORY@DIGEST` to a manifest path.
 fn manifest(image: &str) -> Option<String> {
     let image = image.strip_prefix('/')?;
     let (repository, reference) = image
@@ -102,7 +105,7 @@ fn manifest(image: &str) -> Option<String> {
     (fits(repository) && fits(reference)).then(|| format!("/v2/{repository}/manifests/{reference}"))
 }
 
-/// The path that a runtime asks the agent for.
+/// Returns the path that a runtime requests from the agent.
 fn path(runtime: Runtime, registry: &str, path: &str) -> String {
     match runtime {
         Runtime::Containerd => format!("{path}?ns={registry}"),
@@ -110,7 +113,7 @@ fn path(runtime: Runtime, registry: &str, path: &str) -> String {
     }
 }
 
-/// Reaches the agent as a runtime does, and trusts what that runtime will be told to trust.
+/// Returns a client that connects as the runtime will, with the same trusted CAs.
 fn client(setup: &Setup<'_>, host: &HostPort) -> anyhow::Result<Client> {
     let (runtime, config, proxy) = (setup.args.runtime, &setup.config, setup.proxy());
     if runtime != Runtime::Docker {
@@ -129,9 +132,9 @@ fn client(setup: &Setup<'_>, host: &HostPort) -> anyhow::Result<Client> {
         ));
     }
     if config.proxy.tls.is_some() {
-        bail!("the probe does not speak to a proxy over TLS (proxy.tls)");
+        bail!("the probe does not support a proxy over TLS (proxy.tls)");
     }
-    // docker asks the others over plain HTTP.
+    // docker reaches hosts that are not hijacked over plain HTTP.
     let identity = config
         .hijack
         .identity
@@ -156,7 +159,7 @@ fn client(setup: &Setup<'_>, host: &HostPort) -> anyhow::Result<Client> {
     })
 }
 
-/// The system's roots, and a certificate of the agent's.
+/// Returns a TLS configuration that trusts the system's roots and the agent's certificate.
 fn trusting(identity: &Identity) -> anyhow::Result<Arc<rustls::ClientConfig>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -165,7 +168,7 @@ fn trusting(identity: &Identity) -> anyhow::Result<Arc<rustls::ClientConfig>> {
     let builder =
         rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let mut tls = builder
-        .context("TLS cannot be set up")?
+        .context("cannot set up TLS")?
         .with_root_certificates(roots)
         .with_no_client_auth();
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];

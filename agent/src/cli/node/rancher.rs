@@ -1,8 +1,9 @@
-//! k3s and RKE2: a `hosts.toml` of their containerd for each registry. They write those of the registries that `registries.yaml`
-//! names anew at each start, and leave others alone. So a registry that is named there gets its lines there.
+//! k3s and RKE2: a `hosts.toml` per registry. At each start they regenerate that file for the
+//! registries in `registries.yaml`, so those registries are configured in `registries.yaml`
+//! instead.
 //!
-//! That file is somebody's, with comments, so lines are added to it and nothing else is touched. What came out is read
-//! again: unless it says what it should, the lines are left to the operator.
+//! That file belongs to the operator and may have comments, so this module only inserts lines. The
+//! result is parsed again. If it is wrong, the operator is asked to add the lines by hand.
 
 use std::path::{Path, PathBuf};
 
@@ -17,17 +18,17 @@ use super::upstream::agent_host;
 use super::{Plan, Setup, Wanted, reference, server, upstream};
 use crate::cli::file::PUBLIC_MODE;
 
-/// The entry for registries that have none.
+/// The entry for registries without their own.
 const DEFAULT: &str = "*";
 
-/// Where a distribution reads its registries.
+/// Returns the path of a distribution's `registries.yaml`.
 pub(super) fn file(kind: Containerd) -> PathBuf {
     Path::new("/etc/rancher")
         .join(name(&kind))
         .join("registries.yaml")
 }
 
-/// What k3s or RKE2 needs.
+/// Plans the files for k3s or RKE2.
 pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> {
     let (path, url) = (file(kind), setup.url());
     let mut text = setup.root.read(&path)?.unwrap_or_default();
@@ -56,8 +57,8 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
         let upstream = upstream::find(setup, &path, &hosts(&said, &holds), host)?;
         if !upstream.mirror && holds.get("rewrite").is_some_and(|it| !it.is_null()) {
             bail!(
-                "{} has rewrite for {name}, which would change what the agent asks the registry for. Leave {name} out: \
-                 --registry names those that are meant",
+                "{} has rewrite for {name}, which would change the agent's requests to the \
+                 registry. Leave {name} out by listing the other registries with --registry",
                 path.display()
             );
         }
@@ -81,8 +82,8 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
         let wanted = Value::from(wanted);
         text = changed.filter(|text| parse(&path, text).is_ok_and(|said| said == wanted)).with_context(|| {
             format!(
-                "{} is written in a way that lines cannot be added to. Add the agent there by hand, before other endpoints, \
-                 and run this again:\nmirrors:\n{lines}",
+                "{} cannot be edited automatically. Add the agent there by hand, before other \
+                 endpoints, and run this again:\nmirrors:\n{lines}",
                 path.display()
             )
         })?;
@@ -92,8 +93,9 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
         let known = &parse(&path, &text)?["configs"][at.to_string()]["tls"]["ca_file"];
         if known.is_null() {
             bail!(
-                "the agent serves TLS (proxy.tls), for which {} needs its certificate. Add this there, and run this \
-                 again:\nconfigs:\n  \"{at}\":\n    tls: {{ca_file: \"{cert}\"}}",
+                "the agent serves TLS (proxy.tls), for which {} needs its certificate. Add this \
+                 there, and run this again:\nconfigs:\n  \"{at}\":\n    tls: {{ca_file: \
+                 \"{cert}\"}}",
                 path.display()
             );
         }
@@ -102,8 +104,8 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
     Ok(plan)
 }
 
-/// The `hosts.toml` of a registry that `registries.yaml` does not name. None if it does, if their containerd looks for no such
-/// file, or if somebody else has one.
+/// Plans the `hosts.toml` of a registry that is not in `registries.yaml`. Returns `None` if the
+/// registry is listed there, containerd reads no such file, or a foreign file exists.
 fn unnamed(
     setup: &Setup<'_>,
     kind: Containerd,
@@ -151,19 +153,19 @@ fn parse(path: &Path, text: &str) -> anyhow::Result<Value> {
     }
     serde_saphyr::from_str(text).map_err(|error| {
         anyhow!(
-            "{} is not YAML, so it is left alone: {error}",
+            "{} is not YAML, so it was left unchanged: {error}",
             path.display()
         )
     })
 }
 
-/// A mapping; nothing is an empty one.
+/// Returns a value as a mapping. A missing value counts as empty.
 fn map(path: &Path, value: Option<&Value>) -> anyhow::Result<Map<String, Value>> {
     match value {
         None | Some(Value::Null) => Ok(Map::new()),
         Some(Value::Object(map)) => Ok(map.clone()),
         Some(other) => bail!(
-            "{} has {other} where a mapping is wanted: mend that first",
+            "{} has {other} where a mapping is expected: fix that first",
             path.display()
         ),
     }
@@ -180,7 +182,7 @@ fn list(entry: &Map<String, Value>) -> Vec<String> {
         .collect()
 }
 
-/// The `hosts.toml` that comes of an entry.
+/// Returns the `hosts.toml` that an entry generates.
 fn hosts(said: &Value, entry: &Map<String, Value>) -> DocumentMut {
     let mut hosts = Table::new();
     for endpoint in list(entry) {
@@ -189,7 +191,7 @@ fn hosts(said: &Value, entry: &Map<String, Value>) -> DocumentMut {
             .split_once("://")
             .map_or(endpoint.as_str(), |(_, rest)| rest);
         let (name, path) = rest.split_once('/').unwrap_or((rest, ""));
-        // Any path but the usual one is taken as it is.
+        // A non-standard path is used verbatim.
         host.insert("override_path", value(!matches!(path, "" | "v2")));
         let tls = &said["configs"][name]["tls"];
         for (key, of) in [("ca", "ca_file"), ("client", "cert_file")] {
@@ -207,7 +209,7 @@ fn hosts(said: &Value, entry: &Map<String, Value>) -> DocumentMut {
     document
 }
 
-/// An entry of `mirrors`. JSON is YAML, quotes included.
+/// Renders an entry of `mirrors`. JSON is valid YAML, including its quotes.
 fn lines(indent: &str, name: &str, entry: &Map<String, Value>) -> String {
     let mut lines = format!("{indent}\"{name}\":\n{indent}  endpoint:\n");
     for endpoint in list(entry) {
@@ -219,7 +221,7 @@ fn lines(indent: &str, name: &str, entry: &Map<String, Value>) -> String {
     lines
 }
 
-/// Adds a registry to `mirrors`, as the first.
+/// Inserts a registry at the start of `mirrors`.
 fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<String> {
     let mut there: Vec<&str> = text.split_inclusive('\n').collect();
     let Some(mirrors) = there.iter().position(|line| line.starts_with("mirrors:")) else {
@@ -240,7 +242,7 @@ fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<Str
     Some(there.concat())
 }
 
-/// Adds an endpoint to those of a registry, as the first.
+/// Inserts an endpoint at the start of a registry's list.
 fn with_endpoint(text: &str, name: &str, url: &str) -> Option<String> {
     let mut there: Vec<&str> = text.split_inclusive('\n').collect();
     let is = |line: &str, key: &str| {

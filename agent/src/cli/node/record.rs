@@ -1,7 +1,8 @@
-//! Writing a runtime's files so that it can be undone to the byte.
+//! Writes a runtime's files so that the change can be undone exactly.
 //!
-//! A record under `/etc/darter/node/` holds each file as it was and as it was written. It is on the disk before the first
-//! file is touched, so an interrupted run can be undone as well. A file that somebody has changed since is never touched.
+//! A record in `/etc/darter/node/` holds the old and new contents of each file. It is saved before
+//! the first file is touched, so an interrupted run can be undone too. Undo never touches a file
+//! that was edited since.
 
 use std::fs;
 use std::io;
@@ -15,16 +16,16 @@ use super::Wanted;
 use super::args::{Runtime, name};
 use crate::cli::file;
 
-/// Where records are kept: not in the cache, which may be thrown away.
+/// The directory for records. It is outside the cache, which is disposable.
 const RECORDS: &str = "/etc/darter/node";
 
-/// What was there before may hold credentials, as headers of a `hosts.toml` do.
+/// Old contents can include credentials, such as the headers in a `hosts.toml`.
 const RECORD_MODE: u32 = 0o600;
 
-/// Bound on a runtime's file: the longest are lists of some hundred registries.
+/// The size limit for a runtime's file. The largest list a few hundred registries.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The file system that is worked on: the host's, or a copy below a folder.
+/// The file system to work on: the host's, or a copy in a directory.
 #[derive(Clone, Debug)]
 pub(super) struct Root(PathBuf);
 
@@ -33,12 +34,12 @@ impl Root {
         Self(folder.to_owned())
     }
 
-    /// Whether it is the host that this runs on.
+    /// Returns whether this is the running host's file system.
     pub(super) fn is_host(&self) -> bool {
         self.0 == Path::new("/")
     }
 
-    /// Where a path of the host is. `..` and the like were refused where they could come in.
+    /// Maps a host path into this root. Paths with `..` were already rejected on input.
     pub(super) fn at(&self, path: &Path) -> PathBuf {
         let names = path
             .components()
@@ -46,7 +47,7 @@ impl Root {
         self.0.join(names.collect::<PathBuf>())
     }
 
-    /// The text of a file; `None` if it is not there.
+    /// Reads a file, or returns `None` if it does not exist.
     pub(super) fn read(&self, path: &Path) -> anyhow::Result<Option<String>> {
         let there = self.at(path);
         match fs::metadata(&there) {
@@ -63,7 +64,7 @@ impl Root {
             .with_context(|| path.display().to_string())
     }
 
-    /// The files of a folder with an extension, by name.
+    /// Lists a directory's files with the given extension, sorted by name.
     pub(super) fn list(&self, folder: &Path, extension: &str) -> anyhow::Result<Vec<PathBuf>> {
         let files = self.entries(folder)?.into_iter();
         Ok(files
@@ -71,7 +72,8 @@ impl Root {
             .collect())
     }
 
-    /// The files that a pattern names, by name: one `*` in the last part of it stands for anything.
+    /// Lists the files that match a pattern, sorted by name. The last component may contain one
+    /// `*`.
     pub(super) fn matching(&self, pattern: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let name = pattern
             .file_name()
@@ -92,7 +94,7 @@ impl Root {
             .collect())
     }
 
-    /// What is in a folder, by name; nothing if it is not there.
+    /// Lists a directory, sorted by name. A missing directory counts as empty.
     fn entries(&self, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let entries = match fs::read_dir(self.at(folder)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -107,7 +109,8 @@ impl Root {
         Ok(names.into_iter().map(|name| folder.join(name)).collect())
     }
 
-    /// Where a link leads, which for anything else is nowhere; `None` if nothing is there.
+    /// Returns a link's target, an empty string for any other file, or `None` if the path does not
+    /// exist.
     fn read_link(&self, path: &Path) -> anyhow::Result<Option<String>> {
         match fs::read_link(self.at(path)) {
             Ok(to) => Ok(Some(to.display().to_string())),
@@ -117,7 +120,7 @@ impl Root {
         }
     }
 
-    /// Makes a link, in the place of one that is there.
+    /// Creates or replaces a link.
     fn link(&self, path: &Path, to: &str) -> anyhow::Result<()> {
         let there = self.at(path);
         if there.is_symlink() {
@@ -126,7 +129,7 @@ impl Root {
         symlink(to, &there).with_context(|| path.display().to_string())
     }
 
-    /// Writes a file, with the permissions and the owner of the one that is there.
+    /// Writes a file, preserving the permissions and owner of an existing one.
     fn write(&self, path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         let (there, shown) = (self.at(path), || path.display().to_string());
         let before = fs::symlink_metadata(&there).ok();
@@ -143,7 +146,7 @@ impl Root {
         Ok(())
     }
 
-    /// Makes a folder and those above it; returns those that were not there, the topmost first.
+    /// Creates a directory and its parents. Returns the new ones, topmost first.
     fn make(&self, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let missing = folder
             .ancestors()
@@ -155,20 +158,20 @@ impl Root {
     }
 }
 
-/// What was done to a file.
+/// The change to one file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
     path: PathBuf,
-    /// What was there; `None`: nothing.
+    /// The old contents, or `None` if the file did not exist.
     before: Option<String>,
     after: String,
-    /// Whether it is a link, and `after` where it leads.
+    /// Whether this is a link whose target is `after`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     link: bool,
 }
 
 impl Entry {
-    /// What is there now.
+    /// Returns the current contents or link target.
     fn there(root: &Root, path: &Path, link: bool) -> anyhow::Result<Option<String>> {
         if link {
             root.read_link(path)
@@ -178,33 +181,33 @@ impl Entry {
     }
 }
 
-/// What was done for a runtime.
+/// The changes made for a runtime.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     files: Vec<Entry>,
-    /// Folders that were made, each before those in it.
+    /// The directories that were created, parents first.
     folders: Vec<PathBuf>,
 }
 
 impl Record {
-    /// The record of a runtime; an empty one if there is none.
+    /// Loads a runtime's record, or returns an empty one.
     pub(super) fn load(root: &Root, runtime: Runtime) -> anyhow::Result<Self> {
         let path = path(runtime);
         let Some(text) = root.read(&path)? else {
             return Ok(Self::default());
         };
-        serde_json::from_str(&text).with_context(|| format!("{} is broken", path.display()))
+        serde_json::from_str(&text).with_context(|| format!("{} is corrupt", path.display()))
     }
 
-    /// Finds out which files have to be written, and takes down what is there now.
+    /// Marks the files that need to be written and records their current contents.
     ///
     /// # Errors
-    /// If a file of somebody else would have to go.
+    /// Fails if a foreign file would be overwritten.
     pub(super) fn compare(&mut self, root: &Root, files: &mut [Wanted]) -> anyhow::Result<()> {
         for file in files {
             let there = Entry::there(root, &file.path, file.link)?;
             if !file.link && root.at(&file.path).is_symlink() {
-                bail!("{} is a link, so it is left alone", file.path.display());
+                bail!("{} is a link, so it was left unchanged", file.path.display());
             }
             file.changed = there.as_deref() != Some(&file.text);
             if !file.changed {
@@ -216,7 +219,7 @@ impl Record {
                 .is_some_and(|entry| there.as_ref() == Some(&entry.after));
             if there.is_some() && !own && !file.merged {
                 bail!(
-                    "{} is there already and says something else: move it away first",
+                    "{} is there already with different contents: move it away first",
                     file.path.display()
                 );
             }
@@ -239,7 +242,7 @@ impl Record {
         Ok(())
     }
 
-    /// Writes the files that have changed, and says of each what was done.
+    /// Writes the changed files and returns the outcome for each file.
     pub(super) fn write(
         mut self,
         root: &Root,
@@ -247,7 +250,7 @@ impl Record {
         files: &[Wanted],
     ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
         if files.iter().any(|file| file.changed) {
-            // The record first: what it says of a file that is not written yet is noticed by undo.
+            // Save the record first. Undo detects recorded files that were never written.
             self.save(root, runtime)?;
         }
         for file in files.iter().filter(|file| file.changed) {
@@ -281,10 +284,10 @@ impl Record {
     }
 }
 
-/// Puts everything back as it was.
+/// Restores the original files.
 ///
 /// # Errors
-/// If a file has been changed since; nothing is put back then.
+/// Fails without restoring anything if a file was edited since.
 pub(super) fn undo(root: &Root, runtime: Runtime) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
     let record = Record::load(root, runtime)?;
     let mut changed = Vec::new();
@@ -308,7 +311,8 @@ pub(super) fn undo(root: &Root, runtime: Runtime) -> anyhow::Result<Vec<(PathBuf
     }
     if !changed.is_empty() {
         bail!(
-            "changed since they were written, so nothing is undone: {}. Take the agent out of them by hand, remove {}",
+            "nothing was undone, because these files changed since they were written: {}. Remove \
+             the agent from them by hand, then delete {}",
             changed.join(", "),
             path(runtime).display()
         );
@@ -325,7 +329,7 @@ pub(super) fn undo(root: &Root, runtime: Runtime) -> anyhow::Result<Vec<(PathBuf
         removed => removed.with_context(|| path(runtime).display().to_string())?,
     }
     for folder in record.folders.iter().rev() {
-        // One that somebody else uses by now is not empty, and stays.
+        // A directory that has gained other files is not empty, so it stays.
         let _ = fs::remove_dir(root.at(folder));
     }
     Ok(restore

@@ -16,17 +16,21 @@ mod docker;
 mod probe;
 mod rancher;
 
-const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
-                      {insecure_http: true}}\n";
+const CONFIG: &str =
+    "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
+     {insecure_http: true}}\n";
 
 /// The same, where the agent asks the mirror of [`OTHERS`].
-const VIA: &str = "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
-                   {insecure_http: true}, registry.example.org: {via: \"https://a.example\"}}\n";
+const VIA: &str =
+    "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
+     {insecure_http: true}, registry.example.org: {via: \"https://a.example\"}}\n";
 
 const HOSTS: &str = "/etc/containerd/certs.d/registry.example.org/hosts.toml";
 /// Somebody's settings: a mirror, and how it is to be asked.
-const OTHERS: &str = "# ours\nserver = \"https://registry.example.org\"\n\n# first of all\n[host.\"https://a.example\"]\n  \
-                      capabilities = [\"pull\"] # only\n  [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
+const OTHERS: &str =
+    "# ours\nserver = \"https://registry.example.org\"\n\n# first of all\n\
+     [host.\"https://a.example\"]\n  capabilities = [\"pull\"] # only\n  \
+     [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
 
 struct Stage {
     folder: TempDir,
@@ -236,7 +240,7 @@ fn options_go_with_their_runtime() {
     };
     assert_refused(
         stage.plan_with(CONFIG, &past),
-        "--no-proxy goes with --runtime docker",
+        "--no-proxy requires --runtime docker",
     );
     let whose = NodeConfigureArgs {
         containerd: Some(Containerd::K3s),
@@ -244,7 +248,7 @@ fn options_go_with_their_runtime() {
     };
     assert_refused(
         stage.plan_with(CONFIG, &whose),
-        "--containerd goes with --runtime containerd",
+        "--containerd requires --runtime containerd",
     );
     assert_eq!(
         <Runtime as clap::ValueEnum>::from_str("podman", false),
@@ -313,7 +317,7 @@ async fn nothing_is_written_unless_the_agent_answers() {
     };
     assert_refused(
         configure(&args).await,
-        "the probe failed, so nothing was written (--force writes all the same): ",
+        "the probe failed, so nothing was written (--force writes anyway): ",
     );
     assert_refused(configure(&args).await, "cannot connect");
     assert_eq!(stage.everything(), before);
@@ -335,7 +339,10 @@ proptest! {
             Just(OTHERS.to_owned()),
             Just(String::new()),
             Just("# nothing\n".to_owned()),
-            Just("server = 'registry.example.org'\n[host.'http://127.0.0.1:65001']\ncapabilities = ['pull']\n".to_owned()),
+            Just(
+                "server = 'registry.example.org'\n[host.'http://127.0.0.1:65001']\ncapabilities = \
+                 ['pull']\n"
+                .to_owned()),
             Just("[host]\n[host.'registry.example.org:443']\n[host.c]".to_owned()),
         ]),
         mode in prop_oneof![Just(0o644u32), Just(0o600), Just(0o640)],

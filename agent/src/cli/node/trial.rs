@@ -1,4 +1,4 @@
-//! Whether a runtime's pulls really come through the agent: seen at the agent, while the runtime pulls an image (`--pull`).
+//! `--pull`: checks the agent's metrics to confirm that a real pull goes through it.
 
 use std::io::ErrorKind;
 
@@ -9,22 +9,23 @@ use super::args::{NodeConfigureArgs, Runtime};
 use super::{Setup, local, print, reference};
 use crate::cli::agent::Agent;
 
-/// What the agent counts of images that it gives to clients: from the swarm, and past it.
+/// The counters of bytes served to clients, from the swarm and passed through.
 const GIVEN: [&str; 2] = [
     "darter_client_sent_bytes_total",
     "darter_passed_bytes_total",
 ];
 
-/// Those of the second kind that it cannot read, such as the images of a registry that is not in `hijack.hosts`.
+/// The passed-through bytes that the agent cannot read, such as those of a registry that is not in
+/// `hijack.hosts`.
 const UNREAD: &str = "darter_tunnelled_bytes_total";
 
-/// Has the runtime pull the image of `--pull`, or says how its owner can see that the agent is asked.
+/// Pulls the image of `--pull`, or prints how to run such a check by hand.
 ///
 /// # Errors
-/// If the pull fails, or nothing of it comes through the agent. All files stay as they are.
+/// Fails if the pull fails or does not go through the agent. The files stay as written.
 pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<()> {
     let NodeConfigureArgs { pull, runtime, .. } = setup.args;
-    // The runtimes of another host are not here to be tried.
+    // Another host's runtime cannot be tested from here.
     if !setup.root.is_host() {
         return Ok(());
     }
@@ -32,8 +33,8 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<()> {
         let registry = setup.registries.first().map(reference).unwrap_or_default();
         let program = clients(*runtime)[0];
         let _ = print(&format!(
-            "no pull was tried. To see one come through the agent: {program} pull {registry}/IMAGE, with an image that this host does not \
-             have yet, then darter why IMAGE"
+            "no pull was tried. To test one, run {program} pull {registry}/IMAGE with an image \
+             that this host does not have yet, then darter why IMAGE"
         ));
         return Ok(());
     };
@@ -46,17 +47,17 @@ pub(super) async fn run(setup: &Setup<'_>) -> anyhow::Result<()> {
     let bytes = given(&agent).await?.saturating_sub(before);
     if bytes == 0 {
         bail!(
-            "{program} has pulled {image}, and nothing of it came through the agent. Either this host had the image already, or what is \
-             said above is still to be done"
+            "{program} has pulled {image}, but nothing of it came through the agent. Either this \
+             host already had the image, or the steps above are still to be done"
         );
     }
     let _ = print(&format!(
-        "tried: {program} has pulled {image}, and the agent gave {bytes} bytes meanwhile"
+        "tried: {program} has pulled {image}, and the agent served {bytes} bytes meanwhile"
     ));
     Ok(())
 }
 
-/// The programs that have a runtime pull an image.
+/// Returns the programs that can pull an image for a runtime.
 fn clients(runtime: Runtime) -> &'static [&'static str] {
     match runtime {
         Runtime::Containerd => &["crictl"],
@@ -65,7 +66,7 @@ fn clients(runtime: Runtime) -> &'static [&'static str] {
     }
 }
 
-/// Pulls an image with the first of a runtime's clients that is there, and says which.
+/// Pulls an image with the first installed client and returns its name.
 async fn pulled(runtime: Runtime, image: &str) -> anyhow::Result<&'static str> {
     let clients = clients(runtime);
     for program in clients {
@@ -85,7 +86,7 @@ async fn pulled(runtime: Runtime, image: &str) -> anyhow::Result<&'static str> {
     )
 }
 
-/// Bytes that the agent has given to clients so far, and that it could have had from the swarm.
+/// Returns the bytes served to clients so far, excluding tunnelled ones.
 async fn given(agent: &Agent) -> anyhow::Result<u64> {
     let metrics = agent.text("/metrics").await?;
     let counted = |names: &[&str]| -> u64 {

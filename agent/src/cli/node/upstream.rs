@@ -1,6 +1,6 @@
-//! Whose place the agent takes for a registry. What is asked first is the registry itself, or a mirror that its operator
-//! chose: for speed, for policy, for want of the internet. The agent asks the registry unless `registries.HOST.via` names
-//! that mirror, so without it the agent would go around the mirror, and is not put there.
+//! Finds the host that the agent replaces for a registry: the registry itself, or the operator's
+//! mirror. A mirror may exist for speed, for policy or for lack of internet access, so the agent
+//! must not bypass it. The agent is only inserted if `registries.HOST.via` names that mirror.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -12,32 +12,34 @@ use toml_edit::{DocumentMut, InlineTable, Item, Table, value};
 
 use super::{Setup, same_registry};
 
-/// What a client can do for a mirror and the agent cannot, and why.
+/// Mirror settings that the agent does not support, with the reasons.
 const LOST: [(&str, &str); 2] = [
-    ("client", "the agent shows no certificate"),
+    ("client", "the agent presents no client certificate"),
     (
         "skip_verify",
-        "the agent checks every certificate; ca_file names a CA",
+        "the agent verifies every certificate; use ca_file to trust a CA",
     ),
 ];
 
-/// The host that the agent stands for.
+/// The host that the agent replaces.
 #[derive(Debug, Default)]
 pub(super) struct Upstream {
-    /// What the agent may be asked for: a mirror may be trusted with layers and not with what a tag means.
+    /// The capabilities to give the agent. A mirror may be trusted to serve layers but not to
+    /// resolve tags.
     pub(super) capabilities: Vec<&'static str>,
-    /// Headers for that host. The agent passes them on.
+    /// Headers for that host, which the agent forwards.
     pub(super) headers: Option<InlineTable>,
-    /// Whether it is a mirror, and not the registry itself.
+    /// Whether the host is a mirror rather than the registry.
     pub(super) mirror: bool,
-    /// What the agent cannot do as the client does.
+    /// Notes about settings that the agent does not support.
     pub(super) notes: Vec<String>,
 }
 
-/// Finds the host that is asked first. `file` is where `document` was read.
+/// Finds the host that is tried first. `document` was read from `file`.
 ///
 /// # Errors
-/// If it is a mirror that the agent does not ask; the message has the lines for its configuration.
+/// Fails if that host is a mirror that the agent does not use. The message includes the
+/// configuration to add.
 pub(super) fn find(
     setup: &Setup<'_>,
     file: &Path,
@@ -56,8 +58,8 @@ pub(super) fn find(
     };
     let Some(pulled) = first("pull") else {
         bail!(
-            "{} lets nobody be asked for images of {host}, so the agent is not either. Leave {host} out: --registry names those \
-             that are meant",
+            "{} allows no host to serve images of {host}, so the agent is not added either. Leave \
+             {host} out by listing the other registries with --registry",
             file.display()
         );
     };
@@ -99,7 +101,7 @@ pub(super) fn find(
         .iter()
         .filter(|(key, _)| table.get(key).is_some_and(|it| it.as_bool() != Some(false)));
     upstream.notes = lost
-        .map(|(key, why)| format!("{key} of {url} cannot come along: {why}"))
+        .map(|(key, why)| format!("{key} of {url} is not supported: {why}"))
         .collect();
     if via
         .zip(base.as_ref())
@@ -111,8 +113,8 @@ pub(super) fn find(
     let lines = base.filter(|base| base.path().split('/').any(|part| part == "v2"));
     let Some(lines) = lines.map(|base| self::lines(&base, file, table, host, config)) else {
         bail!(
-            "{shown} has {url} asked for images of {host}, and the agent cannot ask it, as it has no /v2 in its path. Leave \
-             {host} out: --registry names those that are meant"
+            "{shown} uses {url} for images of {host}, but the agent cannot use it because its path \
+             has no /v2. Leave {host} out by listing the other registries with --registry"
         );
     };
     let lost: String = upstream
@@ -121,13 +123,14 @@ pub(super) fn find(
         .map(|note| format!("\n{note}"))
         .collect();
     bail!(
-        "{shown} has {url} asked for images of {host}, and the agent would go around it. Either leave {host} out (--registry \
-         names those that are meant), or have the agent ask it too: add this to the agent's configuration, restart the agent, \
-         and run this again\nregistries:\n{lines}{lost}"
+        "{shown} uses {url} for images of {host}, and the agent would bypass it. Either leave \
+         {host} out (list the other registries with --registry), or make the agent use it too: add \
+         this to the agent's configuration, restart the agent, and run this again\nregistries:\n\
+         {lines}{lost}"
     )
 }
 
-/// What the agent's configuration has to say to ask a mirror.
+/// Returns the configuration that makes the agent use a mirror.
 fn lines(base: &Uri, file: &Path, table: &Table, host: &HostPort, config: &Config) -> String {
     let mut lines = format!("  \"{}\": {{via: \"{base}\"}}", super::reference(host));
     let mirror = base
@@ -149,7 +152,8 @@ fn lines(base: &Uri, file: &Path, table: &Table, host: &HostPort, config: &Confi
     lines
 }
 
-/// Who is asked for a registry's images, in this order: the hosts, and last the server, which may be left out.
+/// Returns the hosts in the order in which they are tried. The server comes last, and its URL may
+/// be empty.
 pub(super) fn asked(document: &DocumentMut) -> Vec<(&str, &Table)> {
     let hosts = document
         .get("host")
@@ -179,7 +183,7 @@ fn can(host: &Table, capability: &str) -> bool {
     })
 }
 
-/// Where a host has its repositories: below `/v2`, unless its path is said to be the whole.
+/// Returns a host's base URL, which ends in `/v2` unless `override_path` is set.
 fn base(url: &str, host: &Table) -> Option<Uri> {
     let url: Uri = if url.starts_with("http") {
         url.parse()
@@ -223,7 +227,7 @@ fn same_base(a: &Uri, b: &Uri) -> bool {
     (a.scheme(), host(a), port(a), a.path()) == (b.scheme(), host(b), port(b), b.path())
 }
 
-/// The agent as one more host of a table of hosts.
+/// Returns the agent's entry for a table of hosts.
 pub(super) fn agent_host(upstream: &Upstream, tls_cert: Option<&Path>) -> Table {
     let mut host = Table::new();
     host.insert(

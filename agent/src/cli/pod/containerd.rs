@@ -1,7 +1,8 @@
-//! Tells the node's containerd of the agent, from an init container.
+//! Points the node's containerd at the agent, from an init container.
 //!
-//! `node configure` does the work, in a process of its own. Whatever becomes of it, the agent starts: containerd then asks the
-//! registry. What is left to do is in the container's log, and in its termination message, which Kubernetes shows with the pod.
+//! `node configure` does the work in a child process. The agent starts even if that fails, and
+//! containerd then pulls from the registry. Any remaining steps appear in the container's log and
+//! in its termination message, which Kubernetes shows with the pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,14 +14,14 @@ use darter_config::Config;
 use crate::cli::complain;
 use crate::cli::config::variables;
 
-/// Where the kubelet looks for a termination message by default.
+/// The kubelet's default path for the termination message.
 const TERMINATION_LOG: &str = "/dev/termination-log";
 
-/// What `node configure --force` begins its warning with. Nothing can be tried before the agent runs, so nobody has to know.
+/// The prefix of the `--force` warning. It is filtered out, because no probe is possible before the
+/// agent runs.
 const NOT_TRIED: &str = "WARNING: --force";
 
-/// Where each containerd keeps the file systems of its containers, unless its owner has chosen another place. The most particular
-/// come first.
+/// The default state directory of each kind of containerd, most specific first.
 const STATES: [(&str, &str); 5] = [
     ("/var/lib/rancher/k3s/", "k3s"),
     ("/var/lib/rancher/rke2/", "rke2"),
@@ -32,23 +33,23 @@ const STATES: [(&str, &str); 5] = [
 /// Arguments of `darter pod containerd`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ContainerdArgs {
-    /// The agent's configuration.
+    /// The agent's configuration file.
     #[arg(long, value_name = "FILE", required_unless_present = "undo")]
     config: Option<PathBuf>,
-    /// Whose containerd. That which runs this container, unless told.
+    /// The containerd installation to configure. Defaults to the one that runs this container.
     #[arg(long, value_name = "KIND")]
     containerd: Option<String>,
-    /// Put everything back as it was.
+    /// Restore the original files.
     #[arg(long, conflicts_with_all = ["config", "containerd"])]
     undo: bool,
-    /// Where /etc and /var of the node are.
+    /// The directory that contains the node's /etc and /var.
     #[arg(long, value_name = "DIR")]
     root: PathBuf,
 }
 
-/// Does it, and says what is left to do.
+/// Runs the command and reports any remaining steps.
 pub(super) fn run(args: &ContainerdArgs) {
-    // Before the files are written as well: registries that the configuration names no more go with that.
+    // Always undo first, to remove registries that are no longer configured.
     let undone = configure(&args.root, &["--undo"]);
     let told = match &args.config {
         None => undone.unwrap_or_else(|error| {
@@ -62,7 +63,7 @@ pub(super) fn run(args: &ContainerdArgs) {
         }
     };
     complain(&told);
-    // Outside of a container there is no such file, and none is made.
+    // The file only exists inside a container and is never created.
     if Path::new(TERMINATION_LOG).exists()
         && let Err(error) = fs::write(TERMINATION_LOG, &told)
     {
@@ -70,7 +71,7 @@ pub(super) fn run(args: &ContainerdArgs) {
     }
 }
 
-/// Tells containerd of the agent, for all registries or else for those where it can be done.
+/// Configures containerd for all registries, or else for as many as possible.
 fn tell(args: &ContainerdArgs, config: &Path) -> String {
     let file = config.display().to_string();
     let mut options = vec!["--force", "--config", &file];
@@ -99,7 +100,8 @@ fn tell(args: &ContainerdArgs, config: &Path) -> String {
         }
     }
     if failed.is_empty() {
-        // Those of `hijack.hosts` and `registry_mirror`, or the configuration cannot be read.
+        // The failure concerns `hijack.hosts` or `registry_mirror`, or the configuration is
+        // unreadable.
         let of = if registries.is_empty() {
             "all registries"
         } else {
@@ -109,7 +111,8 @@ fn tell(args: &ContainerdArgs, config: &Path) -> String {
     }
     let line = |(error, of): (String, Vec<String>)| {
         format!(
-            "images of {} come past this node's agent, as containerd is not told of it: {error}",
+            "images of {} bypass this node's agent, because containerd could not be configured: \
+             {error}",
             of.join(", ")
         )
     };
@@ -121,7 +124,7 @@ fn tell(args: &ContainerdArgs, config: &Path) -> String {
         .join("\n")
 }
 
-/// Whose containerd runs this container. A node may have folders of others that are long gone.
+/// Detects the containerd that runs this container. A node may have leftover directories of others.
 fn own_containerd(mounts: &str) -> Option<&'static str> {
     let root = mounts
         .lines()
@@ -132,7 +135,7 @@ fn own_containerd(mounts: &str) -> Option<&'static str> {
         .map(|(_, kind)| *kind)
 }
 
-/// Runs `node configure`. Returns what it has to say, or why it failed.
+/// Runs `node configure` and returns its output or its error message.
 fn configure(root: &Path, options: &[&str]) -> Result<String, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new(program);
@@ -160,8 +163,9 @@ mod tests {
     fn a_container_knows_whose_it_is() {
         let mounts = |state: &str| {
             format!(
-                "335 250 0:63 / / ro,relatime master:74 - overlay overlay rw,lowerdir=1/fs,upperdir={state}/snapshots/96/fs\n\
-                 336 335 0:67 / /proc rw - proc proc rw\n337 335 8:1 /var/lib/rancher/k3s/a /host/var rw - ext4 /dev/sda1 rw\n"
+                "335 250 0:63 / / ro,relatime master:74 - overlay overlay \
+                 rw,lowerdir=1/fs,upperdir={state}/snapshots/96/fs\n336 335 0:67 / /proc rw - proc \
+                 proc rw\n337 335 8:1 /var/lib/rancher/k3s/a /host/var rw - ext4 /dev/sda1 rw\n"
             )
         };
         let overlay = "io.containerd.snapshotter.v1.overlayfs";

@@ -1,5 +1,5 @@
-//! The same program called `install`. An init container of released DaemonSets makes the cache's folder with that, and the image
-//! has no other program.
+//! A minimal `install`. The init container of released DaemonSets creates the cache directory with
+//! it, and the image has no other program.
 
 use std::ffi::OsString;
 use std::fs::{self, Permissions};
@@ -10,31 +10,31 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Parser;
 
-/// The name under which the program is this one.
+/// The program name that selects this mode.
 const NAME: &str = "install";
 
-/// Makes folders, or gives those that are there to somebody, as `install -d` of coreutils does it.
+/// Create directories or change their owner, like `install -d` from coreutils.
 #[derive(Debug, Parser)]
 #[command(name = NAME)]
 pub struct Install {
-    /// Make folders, which is all that this program does.
+    /// Create directories (the only supported mode).
     #[arg(short, required = true)]
     directories: bool,
-    /// The user, as a number.
+    /// The numeric user ID.
     #[arg(short, value_name = "UID")]
     owner: Option<u32>,
-    /// The group, as a number.
+    /// The numeric group ID.
     #[arg(short, value_name = "GID")]
     group: Option<u32>,
-    /// What the folders' mode is to be.
+    /// The mode of the directories.
     #[arg(short, value_name = "OCTAL", default_value = "0755", value_parser = octal)]
     mode: u32,
-    /// The folders.
+    /// The directories to create.
     #[arg(value_name = "DIR", required = true)]
     folders: Vec<PathBuf>,
 }
 
-/// Whether the program was called by this name.
+/// Returns whether the program was invoked as `install`.
 #[must_use]
 pub fn is_called(program: Option<&OsString>) -> bool {
     program
@@ -42,10 +42,10 @@ pub fn is_called(program: Option<&OsString>) -> bool {
         .is_some_and(|name| name == NAME)
 }
 
-/// Does it.
+/// Creates the directories.
 ///
 /// # Errors
-/// If a folder cannot be made or changed.
+/// Fails if a directory cannot be created or changed.
 pub fn run(install: &Install) -> anyhow::Result<()> {
     for folder in &install.folders {
         let make = || {

@@ -21,15 +21,15 @@ use tokio_rustls::TlsConnector;
 
 use super::Client;
 
-/// How long a connection may take to stand, all layers together.
+/// The timeout for connecting, including the tunnel and the TLS handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(15);
 
-/// What HTTP is spoken on.
+/// A stream that can carry HTTP.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Connects as `client` says to the registry, which is at `to`, or to the proxy that takes requests for it.
+/// Connects to the registry at `to`, or to the client's proxy.
 pub(super) async fn open(client: &Client, to: &str) -> anyhow::Result<Box<dyn Stream>> {
     let connecting = async {
         let stream: Box<dyn Stream> = match (client.proxy, &client.tls) {
@@ -54,7 +54,8 @@ pub(super) async fn open(client: &Client, to: &str) -> anyhow::Result<Box<dyn St
         .unwrap_or_else(|_| bail!("no connection to {to} within {CONNECT_MAX:?}"))
 }
 
-/// Sends a request to a proxy that is told whole URLs, those of https as well, as an agent is. The caller bounds the time.
+/// Sends a request to a proxy that accepts absolute URLs even for https, as an agent does. The
+/// caller sets the timeout.
 pub(crate) async fn ask_proxy(
     proxy: &str,
     mut request: Request<Empty<Bytes>>,
@@ -63,7 +64,7 @@ pub(crate) async fn ask_proxy(
         .uri()
         .authority()
         .map_or("", |authority| authority.as_str());
-    let host = HeaderValue::from_str(host).context("a request cannot be made")?;
+    let host = HeaderValue::from_str(host).context("cannot build the request")?;
     request.headers_mut().insert(HOST, host);
     send(tcp(proxy).await?, request)
         .await
@@ -81,7 +82,7 @@ async fn tcp(to: &str) -> anyhow::Result<TcpStream> {
         .with_context(|| format!("cannot connect to {to}"))
 }
 
-/// Asks the proxy for a way to the registry.
+/// Opens a tunnel to the registry through the proxy.
 async fn tunnel(proxy: SocketAddr, to: &str) -> anyhow::Result<TokioIo<Upgraded>> {
     let request = Request::builder()
         .method(Method::CONNECT)

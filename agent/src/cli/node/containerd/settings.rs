@@ -1,5 +1,5 @@
-//! What containerd's own configuration says of registries: its file, those that it imports, and what their owner has to
-//! change for containerd to look into a folder.
+//! The registry settings in containerd's configuration and its imports, and the edit that sets
+//! `config_path`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,17 +12,17 @@ use crate::cli::node::hosts::FILE;
 use crate::cli::node::record::Root;
 use crate::cli::node::toml;
 
-/// The plugin that has the registries' settings, by version of the file: 1, 2, and 3 of containerd 2.
+/// The plugin that holds the registry settings in file versions 1, 2 and 3 (containerd 2).
 pub(super) const PLUGINS: [&str; 3] = [
     "cri",
     "io.containerd.grpc.v1.cri",
     "io.containerd.cri.v1.images",
 ];
 
-/// How many files are read: each import may have imports.
+/// The most files to read, because imports can nest.
 const FILES_MAX: usize = 100;
 
-/// A file of containerd's configuration.
+/// A containerd configuration file.
 #[derive(Debug)]
 struct File {
     path: PathBuf,
@@ -30,14 +30,14 @@ struct File {
     document: Document<String>,
 }
 
-/// Everything that containerd reads when it starts, what counts most last.
+/// All files that containerd reads at startup. Later files take precedence.
 #[derive(Debug)]
 pub(super) struct Settings {
     files: Vec<File>,
 }
 
 impl Settings {
-    /// Reads files and what they import, in containerd's order.
+    /// Reads files and their imports in containerd's order.
     pub(super) fn read(root: &Root, files: &[PathBuf]) -> anyhow::Result<Self> {
         let (mut pending, mut known, mut read) = (files.to_vec(), BTreeSet::new(), Vec::new());
         while let Some(path) = pending.first().cloned() {
@@ -71,7 +71,8 @@ impl Settings {
         Ok(Self { files: read })
     }
 
-    /// The same as containerd 1 has it: of what several files say of a plugin only the last file's counts, as a whole.
+    /// Applies containerd 1's rule: the last file that configures a plugin replaces all earlier
+    /// settings for it.
     pub(super) fn of_last_file(self) -> Self {
         let last = self
             .files
@@ -89,7 +90,7 @@ impl Settings {
         }
     }
 
-    /// Where containerd is told to look for the folders of registries, and the file that says so.
+    /// Returns the effective `config_path` and the file that sets it.
     pub(super) fn config_path(&self) -> Option<(&Path, &str)> {
         let mut said = self
             .registries()
@@ -97,7 +98,7 @@ impl Settings {
         said.rfind(|(_, path)| !path.is_empty())
     }
 
-    /// Whether a file of containerd 2 says that there is no such place.
+    /// Returns whether a containerd 2 file sets an empty `config_path`.
     pub(super) fn is_told_none(&self) -> bool {
         let told = |file: &File| {
             Some(file.registry()?.get("config_path")?.as_str()?.is_empty() && file.version() >= 3)
@@ -105,7 +106,7 @@ impl Settings {
         self.files.iter().any(|file| told(file) == Some(true))
     }
 
-    /// The file that switches off what Kubernetes pulls images with.
+    /// Returns the file that disables the CRI plugin, which Kubernetes pulls images with.
     pub(super) fn switched_off(&self) -> Option<&Path> {
         let off = |file: &&File| {
             let plugins = file
@@ -121,11 +122,11 @@ impl Settings {
         self.files.iter().find(off).map(|file| file.path.as_path())
     }
 
-    /// Makes sure that nothing is set beside which containerd reads no `hosts.toml`; where `config_path` has to be set first
-    /// also nothing beside which its CRI plugin does not start then.
+    /// Checks for settings that stop containerd from reading `hosts.toml`. If `config_path` is yet
+    /// to be set, also checks for settings that would then stop the CRI plugin from starting.
     ///
     /// # Errors
-    /// If there is; the message says what to do.
+    /// Fails on such a setting. The message explains the fix.
     pub(super) fn allow_hosts(&self, config_path_to_be_set: bool) -> anyhow::Result<()> {
         for (file, registry) in self.registries() {
             let tables = |key: &str| registry.get(key).and_then(Item::as_table_like);
@@ -138,16 +139,17 @@ impl Settings {
                 _ => continue,
             };
             bail!(
-                "{} has {there}, beside which containerd reads no {FILE}. Move each to {CERTS}/REGISTRY/{FILE}, set config_path = \
-                 \"{CERTS}\" in its place, restart containerd, and run this again",
+                "{} has {there}, which stops containerd from reading {FILE}. Move each entry to \
+                 {CERTS}/REGISTRY/{FILE}, set config_path = \"{CERTS}\" instead, restart \
+                 containerd, and run this again",
                 file.display()
             );
         }
         Ok(())
     }
 
-    /// What the owner has to do for containerd to look into `folder` after its next start. `unwritten` is the file to begin
-    /// where there is none.
+    /// Returns the edit that makes containerd read `folder` after its next start. `unwritten` is
+    /// the file to create if none exists.
     pub(super) fn change(&self, unwritten: &Path, folder: &str) -> Change {
         let file = self
             .files
@@ -199,11 +201,11 @@ impl Settings {
     }
 }
 
-/// A change of a file, in words and done.
+/// An edit of a file: its instructions and its result.
 #[derive(Debug)]
 pub(super) struct Change {
     pub(super) told: String,
-    /// The whole file afterwards.
+    /// The whole file after the edit.
     pub(super) text: String,
 }
 
@@ -215,7 +217,7 @@ impl File {
             .unwrap_or(1)
     }
 
-    /// The plugin that has the registries' settings in a file of this version.
+    /// Returns the plugin that holds the registry settings in this file's version.
     fn plugin(&self) -> &'static str {
         match self.version() {
             ..=1 => PLUGINS[0],
@@ -224,7 +226,7 @@ impl File {
         }
     }
 
-    /// What the file says of that plugin.
+    /// Returns the file's settings for that plugin.
     fn settings(&self) -> Option<&Item> {
         self.document.get("plugins")?.get(self.plugin())
     }
@@ -233,7 +235,7 @@ impl File {
         self.settings()?.get("registry")?.as_table_like()
     }
 
-    /// The line of a place in the text, from 1.
+    /// Returns the 1-based line number of a byte offset.
     fn line(&self, at: usize) -> usize {
         self.text
             .bytes()
@@ -243,7 +245,7 @@ impl File {
             + 1
     }
 
-    /// Another value for the setting that is there.
+    /// Replaces the value of an existing setting.
     fn other_value(&self, folder: &str) -> Option<Change> {
         let there = self.registry()?.get("config_path")?.span()?;
         let (line, mut text) = (self.line(there.start), self.text.clone());
@@ -255,7 +257,7 @@ impl File {
         Some(Change { told, text })
     }
 
-    /// The setting below the head of its table.
+    /// Adds the setting below its table's header.
     fn one_line_more(&self, folder: &str) -> Option<Change> {
         let (plugin, head) = (self.plugin(), self.settings()?.get("registry")?);
         let head = head
@@ -266,7 +268,8 @@ impl File {
         let mut lines: Vec<&str> = self.text.lines().collect();
         lines.insert(line, &setting);
         let told = format!(
-            "add the line {setting} below line {line} of {}, which is [plugins.\"{plugin}\".registry]",
+            "add the line {setting} below line {line} of {}, which is \
+             [plugins.\"{plugin}\".registry]",
             self.path.display()
         );
         Some(Change {
@@ -275,7 +278,7 @@ impl File {
         })
     }
 
-    /// The setting with a table of its own at the end.
+    /// Appends the setting in a new table.
     fn table_more(&self, folder: &str) -> Change {
         let plugin = self.plugin();
         let lines = format!("[plugins.\"{plugin}\".registry]\nconfig_path = \"{folder}\"\n");

@@ -1,4 +1,4 @@
-//! The host's own containerd: which folders it looks into, as its version and its configuration have it.
+//! Finds the registry directories of the host's own containerd from its version and configuration.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,24 +8,25 @@ use super::{CERTS, CONFIG, Lookup, folders};
 use crate::cli::node::hosts::FILE;
 use crate::cli::node::record::Root;
 
-/// What a containerd looks into that is told nothing, from [`LOOKS_UNASKED`] on.
+/// The default `config_path` from [`LOOKS_UNASKED`] on.
 const UNASKED: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
 
-/// The first version that looks into [`UNASKED`].
+/// The first version that reads [`UNASKED`].
 const LOOKS_UNASKED: Version = (2, 2, 0);
 
-/// The first one that does so although a file of containerd 2.0 or 2.1 has an empty `config_path`.
+/// The first version that also does so if a containerd 2.0 or 2.1 file has an empty `config_path`.
 const LOOKS_THOUGH_TOLD_NONE: Version = (2, 2, 2);
 
-/// The first version whose pulls take a list of folders for one folder (containerd issue 12808). None has mended it by 2.4.
+/// The first version whose pulls read a directory list as one path (containerd issue 12808). The
+/// bug still exists in 2.4.
 const TAKES_LIST_FOR_ONE: Version = (2, 1, 0);
 
-/// The first version that merges what several files say of a plugin.
+/// The first version that merges a plugin's settings from several files.
 const MERGES: Version = (2, 0, 0);
 
 type Version = (u32, u32, u32);
 
-/// Where it looks, and what its owner has to do first.
+/// Returns the directories that containerd reads, and any steps that the operator must take first.
 pub(super) fn lookup(root: &Root) -> anyhow::Result<Lookup> {
     let (version, settings) = (version(root), Settings::read(root, &[CONFIG.into()])?);
     let settings = if version.is_some_and(|version| version < MERGES) {
@@ -56,8 +57,9 @@ fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lo
     };
     if let Some(file) = settings.switched_off() {
         lookup.effect = Some(format!(
-            "{} switches off containerd's CRI plugin, so Kubernetes pulls nothing with it. nerdctl reads {FILE} at every pull, and so \
-             does ctr with --hosts-dir {CERTS}: nothing has to be restarted",
+            "{} disables containerd's CRI plugin, so Kubernetes pulls nothing with it. nerdctl \
+             reads {FILE} at every pull, and so does ctr with --hosts-dir {CERTS}: nothing has to \
+             be restarted",
             file.display()
         ));
         return Ok(lookup);
@@ -76,12 +78,14 @@ fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lo
         let whose = match version {
             Some(_) => "containerd does not read these files yet".to_owned(),
             None => format!(
-                "if containerd is older than version {major}.{minor}, it does not read these files yet"
+                "if containerd is older than version {major}.{minor}, it does not read these files \
+                 yet"
             ),
         };
         let change = settings.change(Path::new(CONFIG), CERTS).told;
         lookup.effect = Some(format!(
-            "{whose}. To have it read them, once: {change}{}systemctl restart containerd (containers go on running)",
+            "{whose}. To have it read them, once: {change}{}systemctl restart containerd \
+             (containers keep running)",
             if change.ends_with('\n') {
                 "then "
             } else {
@@ -92,7 +96,7 @@ fn lookup_of(version: Option<Version>, settings: &Settings) -> anyhow::Result<Lo
     Ok(lookup)
 }
 
-/// The version of this host's containerd; none if it cannot be had, or another host's files are worked on.
+/// Returns the version of this host's containerd, or `None` if it is unknown or `--root` is set.
 fn version(root: &Root) -> Option<Version> {
     let told = root
         .is_host()
@@ -100,7 +104,7 @@ fn version(root: &Root) -> Option<Version> {
     parse_version(&String::from_utf8_lossy(&told.stdout))
 }
 
-/// `containerd PACKAGE VERSION REVISION`, the version with or without a v.
+/// Parses `containerd PACKAGE VERSION REVISION`. The version may start with a v.
 fn parse_version(told: &str) -> Option<Version> {
     let mut numbers = told
         .split_whitespace()

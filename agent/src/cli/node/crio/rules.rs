@@ -1,24 +1,25 @@
-//! Which of an operator's rules holds for a registry that has none of its own: `*.example.org`, or its host without the port.
+//! Finds the operator's rule for a registry without its own entry: `*.example.org`, or its host
+//! without the port.
 //!
-//! Of all entries that fit an image the one with the longest prefix holds, and the others count for nothing (containers-registries.conf(5)).
-//! An entry of ours would be the longest, so there is none where such a rule is.
+//! Only the matching entry with the longest prefix applies (containers-registries.conf(5)). Our
+//! entry would be the longest, so none is written if such a rule exists.
 
 use std::path::{Path, PathBuf};
 
 use toml_edit::{DocumentMut, Item, Table};
 
-/// An entry that holds for a registry, among others.
+/// An entry that covers several registries, including this one.
 #[derive(Debug)]
 pub(super) struct Rule<'a> {
     file: &'a Path,
     prefix: String,
     entry: &'a Table,
     registry: &'a str,
-    /// Where the registry is.
+    /// The registry's location.
     location: String,
 }
 
-/// The rule that holds for a registry.
+/// Returns the rule that applies to a registry.
 pub(super) fn of<'a>(files: &'a [(PathBuf, DocumentMut)], registry: &'a str) -> Option<Rule<'a>> {
     let entries = files
         .iter()
@@ -36,11 +37,11 @@ pub(super) fn of<'a>(files: &'a [(PathBuf, DocumentMut)], registry: &'a str) -> 
             location,
         })
     });
-    // Of two with the same prefix the later file's counts.
+    // For equal prefixes, the later file wins.
     fitting.max_by_key(|rule| rule.prefix.len())
 }
 
-/// What of a registry's name is behind the prefix of an entry that fits it. As podman has it, a port may follow.
+/// Returns the rest of a registry's name after a matching prefix. As in podman, a port may follow.
 fn rest<'a>(prefix: &str, registry: &'a str) -> Option<&'a str> {
     let rest = match prefix
         .strip_prefix('*')
@@ -53,14 +54,14 @@ fn rest<'a>(prefix: &str, registry: &'a str) -> Option<&'a str> {
 }
 
 impl Rule<'_> {
-    /// Who is asked, in this order.
+    /// Returns the hosts in the order in which they are tried.
     pub(super) fn asked(&self) -> Vec<String> {
         let mirrors = tables(self.entry, "mirror").filter_map(|mirror| text(mirror, "location"));
         mirrors.chain([self.location.clone()]).collect()
     }
 
-    /// Why the registry is left out, and what its owner can do to have it pulled through the agent, which is `mirror` in these files;
-    /// `around` is what else that needs.
+    /// Explains why the registry is skipped and how to route it through the agent. `mirror` is the
+    /// agent's entry, and `around` describes any further changes.
     pub(super) fn told(&self, mirror: &str, around: &str) -> String {
         let Self {
             prefix,
@@ -72,22 +73,24 @@ impl Rule<'_> {
         let file = self.file.display();
         if entry.get("blocked").and_then(Item::as_bool) == Some(true) {
             return format!(
-                "left out: {registry}. {file} blocks it (prefix = \"{prefix}\"), and an entry of its own would open it again"
+                "left out: {registry}. {file} blocks it (prefix = \"{prefix}\"), and a separate \
+                 entry would unblock it"
             );
         }
         let theirs = tables(entry, "mirror")
             .map(|mirror| format!("\n[[registry.mirror]]\n{}", settings(mirror, &[])));
         format!(
-            "left out: {registry}. {file} has a rule for it (prefix = \"{prefix}\"), which an entry of its own would put out of force. To \
-             have it pulled through the agent, add this there, which says the same with the agent in front, and run this again:\n\
-             [[registry]]\nprefix = \"{registry}\"\nlocation = \"{location}\"\n{}\n{mirror}{}{around}",
+            "left out: {registry}. {file} has a rule for it (prefix = \"{prefix}\"), which a \
+             separate entry would override. To pull it through the agent, add this equivalent \
+             entry there, which lists the agent first, and run this again:\n[[registry]]\nprefix = \
+             \"{registry}\"\nlocation = \"{location}\"\n{}\n{mirror}{}{around}",
             settings(entry, &["prefix", "location"]),
             theirs.collect::<String>(),
         )
     }
 }
 
-/// The plain settings of a table, as lines.
+/// Renders the plain values of a table as lines.
 fn settings(table: &Table, without: &[&str]) -> String {
     let values = table.iter().filter(|(key, _)| !without.contains(key));
     let values =
@@ -97,12 +100,12 @@ fn settings(table: &Table, without: &[&str]) -> String {
         .collect()
 }
 
-/// The name by which an entry is found.
+/// Returns the name that an entry is matched by.
 pub(super) fn name(entry: &Table) -> Option<String> {
     text(entry, "prefix").or_else(|| text(entry, "location"))
 }
 
-/// A setting that is text; an empty one is none.
+/// Returns a string setting, or `None` if it is empty.
 pub(super) fn text(table: &Table, key: &str) -> Option<String> {
     table
         .get(key)?
@@ -111,7 +114,7 @@ pub(super) fn text(table: &Table, key: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// The tables of a list.
+/// Returns the tables of an array.
 pub(super) fn tables<'a>(table: &'a Table, key: &str) -> impl Iterator<Item = &'a Table> {
     table
         .get(key)

@@ -142,7 +142,7 @@ fn somebody_s_hosts_stay_as_they_are_behind_the_agent() {
         stage.write(HOSTS, broken);
         assert_refused(
             stage.run(Runtime::Containerd, CONFIG, &["registry.example.org"]),
-            "left alone",
+            "left unchanged",
         );
         assert_eq!(stage.read(HOSTS), broken);
     }
@@ -216,7 +216,7 @@ fn a_mirror_is_never_gone_around() {
         "{refused}"
     );
     assert!(
-        refused.contains("\nclient of https://h.example cannot come along"),
+        refused.contains("\nclient of https://h.example is not supported"),
         "{refused}"
     );
     assert!(!refused.contains("skip_verify"), "{refused}");
@@ -234,7 +234,7 @@ fn a_mirror_is_never_gone_around() {
     );
     assert_refused(
         stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
-        "lets nobody be asked",
+        "allows no host to serve",
     );
     // What is no mirror needs nothing.
     stage.write(
@@ -407,6 +407,6 @@ fn the_containerd_that_a_host_has_is_found() {
     stage.write("/etc/containerd/config.toml", old);
     assert_refused(
         stage.plan(Runtime::Containerd, CONFIG, registry),
-        "registry.mirrors, beside which",
+        "registry.mirrors, which stops containerd",
     );
 }

@@ -32,7 +32,7 @@ fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
         );
         assert_refused(
             stage.run(Runtime::Crio, yaml, &["docker.io"]),
-            "no port of the agent is the mirror of docker.io",
+            "no port of the agent mirrors docker.io",
         );
     }
     stage.write(
@@ -41,7 +41,7 @@ fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
     );
     assert_refused(
         stage.run(Runtime::Crio, CONFIG, &[]),
-        "has settings of registry.example.org already",
+        "already has settings for registry.example.org",
     );
     stage.write(
         "/etc/containers/registries.conf",

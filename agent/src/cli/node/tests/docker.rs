@@ -220,13 +220,13 @@ fn what_a_restart_of_docker_ends_is_said() {
     let told = || restart::told(&stage.root, Runtime::Docker, &[]).unwrap();
     assert!(told().contains("STOPS EVERY CONTAINER"));
     stage.write("/etc/docker/daemon.json", r#"{"live-restore": true}"#);
-    assert!(told().contains("Containers go on running"));
+    assert!(told().contains("Containers keep running"));
     stage.write("/etc/docker/daemon.json", "");
     stage.write(
         "/lib/systemd/system/docker.service",
         "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// --live-restore\n",
     );
-    assert!(told().contains("Containers go on running"));
+    assert!(told().contains("Containers keep running"));
 }
 
 /// `HTTPS_PROXY` does not hold for registries without TLS.

@@ -66,7 +66,7 @@ async fn web_servers_with_files_are_left_out() {
     };
     assert_refused(
         configure(&named).await,
-        "files.example: /v2/ was answered 404 Not Found",
+        "files.example: /v2/ returned 404 Not Found",
     );
     // An image is asked for although there is nothing to write.
     let probe = |image: &str| NodeConfigureArgs {
@@ -78,6 +78,6 @@ async fn web_servers_with_files_are_left_out() {
         .unwrap();
     assert_refused(
         configure(&probe("registry.example.org/app:gone")).await,
-        "the manifest was answered 404",
+        "the manifest request returned 404",
     );
 }

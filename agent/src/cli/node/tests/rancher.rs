@@ -117,7 +117,7 @@ fn what_k3s_asks_instead_of_a_registry_is_kept() {
         ),
         (
             "mirrors:\n  docker.io: harbor\n",
-            "where a mapping is wanted",
+            "where a mapping is expected",
         ),
         ("mirrors: [", "is not YAML"),
     ] {

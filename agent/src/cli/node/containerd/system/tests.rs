@@ -176,10 +176,10 @@ fn what_cannot_stand_beside_config_path_is_named() {
             .to_string()
     };
     let mirrors = "mirrors.\"docker.io\"]\nendpoint = []";
-    assert!(refused((1, 7, 0), mirrors).contains("registry.mirrors, beside which"));
-    assert!(refused((2, 4, 0), mirrors).contains("registry.mirrors, beside which"));
+    assert!(refused((1, 7, 0), mirrors).contains("registry.mirrors, which stops containerd"));
+    assert!(refused((2, 4, 0), mirrors).contains("registry.mirrors, which stops containerd"));
     let tls = "configs.\"r.example\".tls]\nca_file = \"/ca\"";
-    assert!(refused((1, 7, 0), tls).contains("tls in registry.configs, beside which"));
+    assert!(refused((1, 7, 0), tls).contains("tls in registry.configs, which stops containerd"));
     lookup_of(Some((2, 4, 0)), &settings(Some(&with(tls)))).unwrap();
 }
 
