@@ -1,10 +1,10 @@
-//! Headers by which the agent and clients that know it understand each other.
+//! HTTP headers between the agent and darter's own clients.
 
 use http::HeaderName;
 
-/// Marks a request as one for the swarm, whatever the rules say, and tells of the file what its URL does not. The header is for the
-/// agent alone and goes no further.
+/// Marks a request for the swarm regardless of the rules, and describes the file beyond its URL.
+/// The agent does not forward this header.
 pub const FILE_MARK: HeaderName = HeaderName::from_static("darter-file");
 
-/// Where the client of such a request may see how far its file is.
+/// The URL at which the client of a marked request can follow its progress.
 pub const FILE_PROGRESS: HeaderName = HeaderName::from_static("darter-progress");

@@ -1,29 +1,30 @@
-//! Hosts as they are named in a configuration: `host`, `host:port`, and `*.suffix` where a pattern is meant.
+//! Hosts in the configuration: `host`, `host:port`, and the pattern `*.suffix`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
-/// The longest name that DNS can carry, RFC 1035 section 2.3.4.
+/// Maximum length of a DNS name (RFC 1035, section 2.3.4).
 const NAME_BYTES_MAX: usize = 253;
 
-/// The longest label of a name, same place.
+/// Maximum length of a DNS label (same section).
 const LABEL_BYTES_MAX: usize = 63;
 
-/// Names of Docker's hub. Its images are known by the first; it answers at the others.
+/// The names of Docker Hub. Image references use the first, and the others serve the API.
 pub const HUB: [&str; 3] = ["docker.io", "registry-1.docker.io", "index.docker.io"];
 
-/// A host by name or number, lower case, IPv6 without brackets; perhaps with a port.
+/// A host name or address with an optional port. The host is in lower case, and IPv6 has no
+/// brackets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPort {
     /// The host.
     pub host: String,
-    /// The port, if one is named.
+    /// The port, if given.
     pub port: Option<u16>,
 }
 
 impl HostPort {
-    /// The one spelling that this registry has in the names of images.
+    /// Returns the registry's canonical spelling in image names.
     #[must_use]
     pub fn in_image_names(&self) -> String {
         match self.port {
@@ -35,7 +36,7 @@ impl HostPort {
     }
 }
 
-/// Why a text names no host.
+/// Parse errors.
 const URL: &str = "a host is wanted here, as in registry.example.org:5000, not a URL";
 const PORT: &str = "the port is not a number between 1 and 65535";
 const HOST: &str =
@@ -92,18 +93,18 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// A host, or with `*.` in front every name below one; perhaps only on a port.
+/// A host, or all subdomains of one if it starts with `*.`. It may be limited to a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPattern {
-    /// The host, or what follows the `*.`.
+    /// The host, or the suffix after `*.`.
     pub host: HostPort,
-    /// Whether it stands for all names below `host`, at any depth, and not for `host` itself.
+    /// Whether the pattern matches subdomains of `host`, at any depth, instead of `host` itself.
     pub below: bool,
 }
 
 impl HostPattern {
-    /// Whether a host is meant. A pattern without a port means all of them. `host` is compared without regard to case;
-    /// IPv6 addresses are given without brackets.
+    /// Returns whether the pattern matches, ignoring case. A pattern without a port matches all
+    /// ports. An IPv6 `host` must have no brackets.
     #[must_use]
     pub fn matches(&self, host: &str, port: u16) -> bool {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
@@ -118,7 +119,7 @@ impl HostPattern {
 }
 
 impl From<HostPort> for HostPattern {
-    /// The host itself.
+    /// Creates a pattern for exactly this host.
     fn from(host: HostPort) -> Self {
         Self { host, below: false }
     }
@@ -156,8 +157,9 @@ impl fmt::Display for HostPattern {
     }
 }
 
-/// Whether a text can be a host's name: letters, digits, `-` and `_` between dots, perhaps a dot at the end. The last
-/// label has a letter, so that 10.0.0.300 is not taken for a name.
+/// Returns whether `host` is a valid host name: dot-separated labels of letters, digits, `-` and
+/// `_`, with an optional final dot. The last label needs a letter, so that 10.0.0.300 is not a
+/// name.
 #[must_use]
 pub fn is_host_name(host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);

@@ -1,4 +1,4 @@
-//! One request on a connection of its own.
+//! Sends one request on a dedicated connection.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Sends a request on a connection that nobody else uses, and gives the answer as soon as its head has come. The connection ends with
-/// the head of the answer, so whoever reads the body keeps that.
+/// Sends a request on `stream` and returns the response as soon as its head arrives. The head owns
+/// the connection, so keep it while reading the body.
 ///
 /// # Errors
-/// If the other end speaks no HTTP, or the connection breaks before the answer begins.
+/// If the server does not speak HTTP, or the connection breaks before the response begins.
 pub async fn send<S, B>(stream: S, request: Request<B>) -> hyper::Result<Response<Incoming>>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -22,7 +22,7 @@ where
 {
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
     let driver = AbortOnDropHandle::new(tokio::spawn(async move {
-        // Whoever waits for the answer gets the same error.
+        // The caller receives the same error.
         let _ = connection.with_upgrades().await;
     }));
     let mut answer = sender.send_request(request).await?;

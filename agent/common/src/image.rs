@@ -1,25 +1,25 @@
-//! Media types of images, and what a client needs to know of a manifest.
+//! Image media types, and the manifest fields that a client needs.
 //!
-//! Not here: what a manifest entitles a client to, which `images::manifest` reads more strictly.
+//! Authorization uses the stricter parser in `images::manifest`.
 
 use serde::Deserialize;
 
-/// An image (OCI image specification, media types).
+/// An OCI image manifest (OCI image specification, media types).
 pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// Images for several platforms.
+/// An OCI index of images for several platforms.
 pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
-/// Docker's image, version 2, schema 2.
+/// A Docker image manifest, version 2, schema 2.
 pub const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
-/// Docker's images for several platforms.
+/// A Docker list of images for several platforms.
 pub const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
-/// Docker's first format, signed, without sizes.
+/// A Docker schema 1 manifest, which is signed and has no sizes.
 pub const DOCKER_SCHEMA_1: &str = "application/vnd.docker.distribution.manifest.v1+prettyjws";
 /// An image's configuration.
 pub const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
-/// A layer that is not compressed.
+/// An uncompressed layer.
 pub const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 
-/// An `Accept` for every kind of manifest that registries keep.
+/// Returns an `Accept` value for every kind of manifest that registries store.
 #[must_use]
 pub fn accept() -> String {
     [
@@ -32,11 +32,11 @@ pub fn accept() -> String {
     .join(", ")
 }
 
-/// A manifest of any kind: what it does not list is empty.
+/// A manifest of any kind. Fields that do not apply are empty.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Manifest {
-    /// Of an index: the manifests of single platforms.
+    /// The per-platform manifests of an index.
     #[serde(default)]
     pub manifests: Vec<Entry>,
     /// The image's configuration.
@@ -44,30 +44,30 @@ pub struct Manifest {
     /// The image's layers.
     #[serde(default)]
     pub layers: Vec<Entry>,
-    /// The same in Docker's first format.
+    /// The layers of a Docker schema 1 manifest.
     #[serde(default)]
     pub fs_layers: Vec<Layer>,
 }
 
-/// What a manifest lists.
+/// A descriptor in a manifest.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Entry {
-    /// Its type.
+    /// The media type.
     #[serde(rename = "mediaType")]
     pub media_type: Option<String>,
-    /// By which it is asked for.
+    /// The digest of the content.
     pub digest: String,
-    /// Its bytes.
+    /// The size in bytes.
     #[serde(default)]
     pub size: u64,
-    /// What it runs on.
+    /// The platform that the image runs on.
     pub platform: Option<Platform>,
-    /// Where else it is kept: no registry has it then.
+    /// External locations of the content. If there are any, the registry does not have it.
     #[serde(default)]
     pub urls: Vec<String>,
 }
 
-/// An operating system and an architecture, in Go's words.
+/// An operating system and an architecture, as Go names them.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Platform {
     /// `linux`, for example.
@@ -78,7 +78,7 @@ pub struct Platform {
     pub variant: Option<String>,
 }
 
-/// A layer in Docker's first format.
+/// A layer in a Docker schema 1 manifest.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Layer {

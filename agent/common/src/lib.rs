@@ -1,9 +1,13 @@
-//! What every room of the agent uses: [`metrics`] counts, [`rate`] limits, [`lock`] guards, [`readable`] and [`terminal`] are for people,
-//! [`log_file`] does not outgrow its disk, [`host`] is how hosts are named, [`headers`] how agents and their
-//! clients understand each other, [`http`] sends one request, [`route`] asks by which address this host is known, [`image`] has the
-//! media types, [`model`] how models are named, [`version`] what the program says that it is.
+//! Utilities shared by the agent's crates.
 //!
-//! Not here: anything that only one room needs.
+//! - Runtime support: [`metrics`], [`rate`] limits and a [`lock`] that ignores poisoning.
+//! - Output: [`readable`] text, the [`terminal`], a rotating [`log_file`] and the program's
+//!   [`version`].
+//! - Networking: [`host`] names, darter's own [`headers`], one-off [`http`] requests and the
+//!   [`route`] to other hosts.
+//! - Content: [`image`] media types and [`model`] names.
+//!
+//! Code that only one crate needs does not belong here.
 
 pub mod headers;
 pub mod host;

@@ -1,8 +1,8 @@
-//! Locks whose holders leave nothing half done if they panic.
+//! Locking for state that stays consistent if its holder panics.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Takes a lock, whoever panicked under it.
+/// Locks a mutex, ignoring poisoning.
 pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

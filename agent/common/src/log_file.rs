@@ -1,4 +1,4 @@
-//! A log in a file that does not outgrow its disk.
+//! A log file that rotates to bound its disk usage.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -6,10 +6,10 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Bytes of a log, as with Dragonfly v1. Then it becomes the old one, of which there is one: `NAME.1`.
+/// The size at which the log rotates, as in Dragonfly v1. One old file is kept, as `NAME.1`.
 const BYTES_MAX: u64 = 40 << 20;
 
-/// The end of a log. Several processes may write to one; what is written at once stays together.
+/// An append-only log. Several processes may share one, because single writes are not interleaved.
 #[derive(Debug)]
 pub struct LogFile {
     path: PathBuf,
@@ -18,7 +18,7 @@ pub struct LogFile {
 }
 
 impl LogFile {
-    /// Goes on with the log at `path`, or begins one, and the directories above it.
+    /// Opens the log at `path` for appending, creating it and its parent directories if needed.
     pub fn open(path: &Path) -> io::Result<Self> {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
@@ -45,13 +45,14 @@ impl LogFile {
         self.follow()
     }
 
-    /// Whether the path still leads to the file. Another process may have moved it, as logrotate does.
+    /// Returns whether the path still refers to the open file. Another process, such as logrotate,
+    /// may have moved it.
     fn is_in_place(&self) -> bool {
         let inode = |file: io::Result<fs::Metadata>| file.map(|file| file.ino()).ok();
         inode(fs::metadata(&self.path)) == inode(self.file.metadata())
     }
 
-    /// Goes on with the file that the path leads to now.
+    /// Reopens the path.
     fn follow(&mut self) -> io::Result<()> {
         self.file = File::options().create(true).append(true).open(&self.path)?;
         self.bytes = self.file.metadata()?.len();
@@ -62,11 +63,11 @@ impl LogFile {
 impl Write for LogFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if !self.is_in_place() {
-            // Where no file may be made the moved one is better than none.
+            // If no new file can be created, keep writing to the moved one.
             let _ = self.follow();
         }
         if self.bytes > BYTES_MAX && self.begin_anew().is_err() {
-            // A log that grows on is better than none. It is tried again after as many bytes.
+            // An oversized log is better than none. Retry the rotation after another full log.
             self.bytes = 0;
         }
         let written = self.file.write(line)?;
@@ -119,7 +120,7 @@ mod tests {
             assert_eq!(fs::read(&old).unwrap().last(), Some(&fill));
         }
         assert_eq!(dir.path().join("logs").read_dir().unwrap().count(), 2);
-        // Nobody takes its place: it goes on where it is.
+        // If rotation fails, the log continues in the same file.
         fs::remove_file(&old).unwrap();
         fs::create_dir(&old).unwrap();
         log.write_all(&vec![b'c'; BYTES_MAX as usize]).unwrap();

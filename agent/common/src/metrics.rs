@@ -1,7 +1,7 @@
-//! What the agent counts. One struct, made by the composition root and handed to whoever counts.
+//! The agent's metrics. The composition root creates one struct and passes it to each component.
 //!
-//! Labels come from closed sets, so no client can grow the number of series. `docs/operations.md` explains each metric; a test
-//! looks for it there.
+//! Label values come from fixed sets, so clients cannot increase the number of series.
+//! `docs/operations.md` explains each metric, and a test checks that none is missing.
 
 mod closed;
 mod files;
@@ -25,8 +25,8 @@ use self::labels::{SourceLabel, TransportLabel};
 pub use self::missed::{Asked, Miss, Missed, Misses, PassedBytes};
 pub use self::tunnels::{Tunnel, Tunnels};
 
-/// Every counter and gauge of the agent. Cloning a field is cheap and counts into the same series. What a field counts is said where it
-/// is registered, in [`Metrics::default`].
+/// All of the agent's counters and gauges. A clone of a field is cheap and updates the same series.
+/// The help texts in [`Metrics::default`] describe the fields.
 #[allow(missing_docs)]
 #[derive(Debug)]
 pub struct Metrics {
@@ -163,7 +163,7 @@ impl Default for Metrics {
                 "unread",
                 "Bytes of layers started ahead of a client that then did not ask for them",
             ),
-            // The registry was not asked then.
+            // These lookups needed no request to the registry.
             tags_known: plain(
                 all,
                 "tags_known",
@@ -196,11 +196,11 @@ impl Default for Metrics {
                 "gossip_events_dropped",
                 "Events that this node wanted to gossip and could not",
             ),
-            // These are as of the last look at them.
+            // The following gauges are sampled, not live.
             cache_usable: plain(all, "cache_usable", "1 while the cache can be used"),
             cache_bytes: bytes(all, "cache", "Bytes in the cache"),
             cache_limit_bytes: bytes(all, "cache_limit", "Bytes that the cache may hold"),
-            // 0 if the file system does not say so.
+            // 0 if the file system does not report it.
             cache_free_bytes: bytes(
                 all,
                 "cache_free",
@@ -217,7 +217,7 @@ impl Default for Metrics {
                 "1 while no member answers although some are sought",
             ),
             isolated: plain(all, "isolated", "1 while the registry alone is asked"),
-            // By gossip.
+            // Learned from gossip.
             known_tasks: plain(
                 all,
                 "known_tasks",
@@ -230,7 +230,7 @@ impl Default for Metrics {
             ),
             exposition: registry,
         };
-        // Made, and let go: so that each is a series from the start, and its first count is seen as a rise.
+        // Create each series up front, so that its first increment shows as an increase.
         for reason in FallbackReason::ALL {
             drop(metrics.fallbacks.get_or_create(&FallbackLabel { reason }));
         }
@@ -250,14 +250,14 @@ impl Default for Metrics {
     }
 }
 
-/// Makes a metric that is exposed as `name`, after `darter_`.
+/// Registers a metric as `name`, with the prefix `darter_`.
 fn plain<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
     let metric = M::default();
     registry.register(name, help, metric.clone());
     metric
 }
 
-/// The same for one of bytes, which its name then says at the end.
+/// Registers a metric of bytes. The unit is appended to its name.
 fn bytes<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
     let metric = M::default();
     registry.register_with_unit(name, help, Unit::Bytes, metric.clone());
@@ -279,7 +279,7 @@ impl Metrics {
             .inc();
     }
 
-    /// Counts a piece that came from a peer and was right.
+    /// Counts a verified piece from a peer.
     pub fn received(&self, way: Way, bytes: u64) {
         self.peer_received_bytes.inc_by(bytes);
         self.received_over
@@ -295,13 +295,13 @@ impl Metrics {
             .inc_by(bytes);
     }
 
-    /// Notes a tunnel that the proxy cannot read to a host, given as in `registry.example.org` or `10.0.0.1:5000`.
+    /// Records a blind tunnel to a host such as `registry.example.org` or `10.0.0.1:5000`.
     #[must_use]
     pub fn tunnel(&self, host: &str) -> Tunnel {
         self.tunnels.begin(host, &self.passed_bytes)
     }
 
-    /// Bytes that clients got past the swarm: of images and files, and all that comes through tunnels.
+    /// Returns the bytes that bypassed the swarm: images, files and all tunnelled traffic.
     #[must_use]
     pub fn past_swarm_bytes(&self) -> u64 {
         self.misses.bytes() + self.tunnels.hosts().values().sum::<u64>()
@@ -319,7 +319,7 @@ impl Metrics {
             .inc();
     }
 
-    /// All of it, as it is exposed.
+    /// Returns the registry of all metrics, for export.
     #[must_use]
     pub fn exposition(&self) -> &Registry {
         &self.exposition
@@ -339,7 +339,7 @@ mod tests {
         "/../../docs/operations.md"
     ));
 
-    /// What operators watch agents with.
+    /// The monitoring files for operators.
     const DASHBOARD: &str = include_str!(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../deploy/monitoring/dashboard.json"

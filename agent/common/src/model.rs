@@ -1,4 +1,5 @@
-//! Models at a hub, as Hugging Face's own programs name them: `hf://ORG/MODEL[@REVISION][/FILE]`, and what the hub says they consist of.
+//! Model names in Hugging Face's format, `hf://ORG/MODEL[@REVISION][/FILE]`, and the hub's file
+//! listings.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,38 +8,38 @@ use http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-/// What these names begin with.
+/// The prefix of model names.
 pub const SCHEME: &str = "hf://";
 
 /// The public hub.
 pub const HUB: &str = "https://huggingface.co";
 
-/// What stands for itself in a part of a path.
+/// The characters that are escaped in a path segment.
 const PART: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
 
-/// The longest list of files that is read: 100,000 files take 10 MiB.
+/// Maximum size of a file listing. 100,000 files take 10 MiB.
 pub const LIST_BYTES_MAX: usize = 32 << 20;
 
 /// A repository of a hub, or one file of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Model {
-    /// `datasets` and `spaces` have it in front of their URLs.
+    /// The kind of repository. `datasets` and `spaces` are also URL prefixes.
     kind: &'static str,
     /// `ORG/MODEL`.
     repository: String,
     revision: String,
-    /// The path of the file that is meant; none is all of them.
+    /// The path of one file, or `None` for all files.
     pub file: Option<String>,
 }
 
-/// What the hub says of a repository.
+/// The hub's description of a repository.
 #[derive(Debug, Deserialize)]
 pub struct List {
-    /// The commit that the revision stands for.
+    /// The commit that the revision resolves to.
     pub sha: Option<String>,
     /// Its files.
     pub siblings: Vec<File>,
@@ -52,11 +53,11 @@ pub struct File {
     pub path: String,
     /// Its length.
     pub size: Option<u64>,
-    /// What storage has of it, if it is large.
+    /// Its LFS metadata, if it is large.
     pub lfs: Option<Stored>,
 }
 
-/// A large file in storage.
+/// A large file in LFS storage.
 #[derive(Debug, Deserialize)]
 pub struct Stored {
     /// Its digest, in hexadecimal digits.
@@ -93,7 +94,7 @@ impl FromStr for Model {
         Ok(Self {
             kind,
             repository: format!("{organisation}/{name}"),
-            // People write the names of branches both ways.
+            // Users write branch names both with and without escapes.
             revision: revision.replace("%2F", "/"),
             file: parts.next().map(str::to_owned),
         })
@@ -107,7 +108,7 @@ impl fmt::Display for Model {
 }
 
 impl Model {
-    /// Where a hub says what files there are, and their lengths and digests.
+    /// Returns the URL of the listing of files, with their lengths and digests.
     #[must_use]
     pub fn list(&self, hub: &str) -> Option<Uri> {
         let Self {
@@ -125,7 +126,7 @@ impl Model {
         .ok()
     }
 
-    /// Where a hub has a file, in the commit if that is known.
+    /// Returns the URL of a file, pinned to `commit` if that is known.
     #[must_use]
     pub fn url(&self, hub: &str, commit: Option<&str>, file: &str) -> Option<Uri> {
         let kind = if self.kind == "models" {

@@ -1,10 +1,10 @@
-//! Rate limits: how many bytes per second this node moves for the swarm.
+//! Rate limits for this node's swarm traffic, in bytes per second.
 //!
-//! Bytes are counted once they have moved, and the next ones wait until the former are within the limit. So a limit holds over a
-//! second and more, whatever moves at a time, and nothing is held up that is on its way: a receiver waits for a piece only while
-//! it comes.
+//! Bytes are counted after they are transferred, and the next transfer waits until they fit the
+//! limit. A limit therefore holds over a second or more, whatever the chunk size. A transfer in
+//! progress is never paused, so a receiver does not stall in the middle of a piece.
 //!
-//! Not here: what is passed on untouched, and what clients read of the cache.
+//! The limits do not apply to requests that pass through, or to clients reading the cache.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,23 +14,23 @@ use tokio::time::{Instant, sleep};
 
 use crate::lock::lock;
 
-/// The next bytes may move when the former will be within the limit so soon. Timers are late by as much, and at high rates a chunk
-/// takes less than that.
+/// A transfer may start this long before the previous bytes fit the limit. Timers can be this late,
+/// and at high rates a chunk takes less time.
 const AHEAD: Duration = Duration::from_millis(50);
 
-/// A limit that changes counts after this for those who wait already.
+/// A changed limit reaches existing waiters within this time.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// One limit, in bytes per second; 0 is none.
+/// One limit, in bytes per second; 0 means unlimited.
 #[derive(Debug)]
 pub struct RateLimit {
     rate: Arc<AtomicU64>,
     owed: Mutex<Owed>,
-    /// Whoever waits longest goes first.
+    /// Serves waiters in order of arrival.
     turn: tokio::sync::Mutex<()>,
 }
 
-/// Bytes that have moved and were not within the limit at some moment.
+/// The bytes in excess of the limit at time `at`.
 #[derive(Debug)]
 struct Owed {
     bytes: f64,
@@ -38,7 +38,7 @@ struct Owed {
 }
 
 impl RateLimit {
-    /// A limit that follows `rate`.
+    /// Creates a limit that follows `rate`.
     pub fn following(rate: Arc<AtomicU64>) -> Self {
         Self {
             rate,
@@ -50,14 +50,14 @@ impl RateLimit {
         }
     }
 
-    /// Counts bytes that have moved.
+    /// Counts transferred bytes.
     pub fn count(&self, bytes: u64) {
         if let Some(rate) = self.rate() {
             self.settle(rate, bytes);
         }
     }
 
-    /// Waits until all that was counted is within the limit.
+    /// Waits until all counted bytes fit the limit.
     pub async fn clear(&self) {
         if self.rate().is_none() {
             return;
@@ -76,7 +76,7 @@ impl RateLimit {
         Some(self.rate.load(Ordering::Relaxed) as f64).filter(|rate| *rate > 0.0)
     }
 
-    /// What is owed now, with `bytes` more.
+    /// Adds `bytes` and returns the current excess.
     fn settle(&self, rate: f64, bytes: u64) -> f64 {
         let mut owed = lock(&self.owed);
         let now = Instant::now();
@@ -92,14 +92,14 @@ impl RateLimit {
 /// The limits of a node.
 #[derive(Debug)]
 pub struct RateLimits {
-    /// On what it receives, from members and from registries.
+    /// Limits downloads from members and registries.
     download: RateLimit,
-    /// On what it sends to members.
+    /// Limits uploads to members.
     pub upload: RateLimit,
     per_task: Arc<AtomicU64>,
 }
 
-/// What one task may receive: its own share, and no more than is left of the node's.
+/// The download limit of one task. Both its own limit and the node's apply.
 #[derive(Debug)]
 pub struct TaskLimit {
     node: Arc<RateLimits>,
@@ -107,7 +107,7 @@ pub struct TaskLimit {
 }
 
 impl RateLimits {
-    /// Limits in bytes per second; 0 is none.
+    /// Creates limits in bytes per second; 0 means unlimited.
     pub fn new(download: u64, upload: u64, per_task: u64) -> Arc<Self> {
         let limit = |rate| RateLimit::following(Arc::new(AtomicU64::new(rate)));
         let per_task = Arc::new(AtomicU64::new(per_task));
@@ -118,7 +118,7 @@ impl RateLimits {
         })
     }
 
-    /// Changes them, for what moves already as well.
+    /// Changes the limits, including for transfers in progress.
     pub fn set(&self, download: u64, upload: u64, per_task: u64) {
         let limits = [
             (&self.download.rate, download),
@@ -130,7 +130,7 @@ impl RateLimits {
             .for_each(|(limit, rate)| limit.store(rate, Ordering::Relaxed));
     }
 
-    /// The limits of a task that begins.
+    /// Creates the limit for a new task.
     pub fn task(self: &Arc<Self>) -> TaskLimit {
         TaskLimit {
             node: self.clone(),
@@ -140,18 +140,18 @@ impl RateLimits {
 }
 
 impl TaskLimit {
-    /// Whether there is any.
+    /// Returns whether any limit applies.
     pub fn is_set(&self) -> bool {
         self.own.rate().or(self.node.download.rate()).is_some()
     }
 
-    /// Counts bytes that have come.
+    /// Counts received bytes.
     pub fn count(&self, bytes: u64) {
         self.own.count(bytes);
         self.node.download.count(bytes);
     }
 
-    /// Waits until more may come.
+    /// Waits until more bytes may be received.
     pub async fn clear(&self) {
         self.own.clear().await;
         self.node.download.clear().await;
@@ -167,7 +167,7 @@ mod tests {
 
     const CHUNK: u64 = 64 << 10;
 
-    /// Moves chunks for ten seconds; how many bytes moved.
+    /// Transfers chunks for ten seconds and returns the number of bytes.
     async fn moved(limit: &TaskLimit) -> u64 {
         let until = Instant::now() + Duration::from_secs(10);
         let mut bytes = 0;
@@ -200,9 +200,9 @@ mod tests {
                 let came = join_all(tasks.iter().map(moved)).await;
                 let all: u64 = came.iter().sum();
                 let expected = 10 * node.min(own * tasks.len() as u64);
-                // Within a twentieth, and the chunk of each that is on its way.
+                // Within 5 %, plus one chunk in flight per task.
                 prop_assert!(all.abs_diff(expected) <= expected / 20 + tasks.len() as u64 * CHUNK, "{} of {}", all, expected);
-                // Nobody has more than a fair share while others want more.
+                // No task gets more than its fair share while others are waiting.
                 let fair = 10 * own.min(node / tasks.len() as u64);
                 for bytes in came {
                     prop_assert!(bytes.abs_diff(fair) <= fair / 4 + CHUNK, "{} of {}", bytes, fair);

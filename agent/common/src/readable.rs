@@ -1,9 +1,9 @@
-//! Bytes, lists and errors as people read them, in the log, on a terminal and under `/readyz?verbose`.
+//! Human-readable sizes, lists and errors, for the log, the terminal and `/readyz?verbose`.
 
 use std::borrow::Cow;
 use std::fmt;
 
-/// So many of a list are named; of more, how many there are.
+/// Maximum number of list items shown. The rest are only counted.
 const NAMED_MAX: usize = 8;
 
 /// A number of bytes.
@@ -20,7 +20,7 @@ impl fmt::Display for Size {
     }
 }
 
-/// The first of a list, and how many more there are.
+/// Formats the first items of a list, followed by the number of the rest.
 pub fn named<T: fmt::Display>(
     all: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>,
 ) -> String {
@@ -35,8 +35,8 @@ pub fn named<T: fmt::Display>(
     }
 }
 
-/// Text from elsewhere as a person may see it: on one line, and without what moves a terminal's cursor or turns the direction of
-/// reading. U+FFFD stands where such a character was.
+/// Makes untrusted text safe to display on one line. Characters that move the cursor or change the
+/// text direction become U+FFFD.
 pub fn plain(text: &str) -> Cow<'_, str> {
     if text.contains(is_hidden) {
         text.replace(is_hidden, "\u{fffd}").into()
@@ -45,9 +45,9 @@ pub fn plain(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Data for programs, of which people see no more than of [`plain`] text. It means the same.
+/// Serialises JSON, escaping the characters that [`plain`] replaces. The value is unchanged.
 pub fn plain_json(data: &serde_json::Value) -> String {
-    // What is hidden and stands there as it is stands in a string, and is no pair of UTF-16.
+    // Hidden characters occur only inside strings, and none needs a UTF-16 surrogate pair.
     let escaped = |c: char| {
         if is_hidden(c) {
             format!("\\u{:04x}", u32::from(c))
@@ -58,8 +58,8 @@ pub fn plain_json(data: &serde_json::Value) -> String {
     data.to_string().chars().map(escaped).collect()
 }
 
-/// Whether a character is not seen, and changes how others are: controls, separators of lines, and marks of direction
-/// (Unicode's Bidi_Control).
+/// Returns whether a character is invisible and affects how others appear: controls, line
+/// separators and direction marks (Unicode's Bidi_Control).
 fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(
@@ -69,7 +69,7 @@ fn is_hidden(c: char) -> bool {
         || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// An error with all its causes.
+/// Formats an error with all its causes.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes

@@ -1,18 +1,20 @@
-//! Which address of this host packets leave from. Nothing is sent: connecting a datagram socket only asks the kernel for a route.
+//! Finds this host's source addresses. No packets are sent: connecting a UDP socket only looks up a
+//! route.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// Where packets to other networks would go: addresses for documentation (RFC 5737, RFC 3849), so that even a mistake
-/// could reach nobody.
+/// Destinations that stand for other networks. They are documentation addresses (RFC 5737, RFC
+/// 3849), so even a stray packet reaches no host.
 const ELSEWHERE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// Discard; any port but 0 will do.
+/// The discard port. Any port except 0 would work.
 const PORT: u16 = 9;
 
-/// The address that packets to `destination` leave from; none without a route. An address of this host is its own source.
+/// Returns the source address for `destination`, or `None` without a route. A local address is its
+/// own source.
 #[must_use]
 pub fn source(destination: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = if destination.is_ipv4() {
@@ -25,10 +27,10 @@ pub fn source(destination: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// The address by which the network of `place` knows this host, if others could answer to it.
+/// Returns this host's address on the network of `place`, if other hosts can reply to it.
 ///
-/// `place` may be this host itself. Its neighbours are asked about then: an address that moves between hosts, or that every
-/// host has for a service, is not where packets to them come from.
+/// If `place` is a local address, the routes to adjacent addresses are used instead. A floating or
+/// service address is not the source for those.
 #[must_use]
 pub fn known_by(place: IpAddr) -> Option<IpAddr> {
     let own = source(place)?;
@@ -41,15 +43,15 @@ pub fn known_by(place: IpAddr) -> Option<IpAddr> {
     is_for_others(own).then_some(own)
 }
 
-/// Whether an address of this host means this host on others as well.
+/// Returns whether other hosts can use a local address to reach this host.
 #[must_use]
 pub fn is_for_others(ip: IpAddr) -> bool {
     let link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     !ip.is_loopback() && !ip.is_unspecified() && !link_local
 }
 
-/// The address of this host that others reach it at, as far as it can tell: the one that packets to other networks
-/// leave from, else one on a network that is directly attached. IPv4 first, where `v4` and `v6` allow both.
+/// Guesses the address at which other hosts reach this one: the source address for other networks,
+/// or else one on a directly attached network. IPv4 is preferred if both `v4` and `v6` are set.
 #[must_use]
 pub fn outward(v4: bool, v6: bool) -> Option<IpAddr> {
     let wanted = |ip: &IpAddr| if ip.is_ipv4() { v4 } else { v6 };
@@ -61,13 +63,13 @@ pub fn outward(v4: bool, v6: bool) -> Option<IpAddr> {
     sources.find(|ip| is_for_others(*ip))
 }
 
-/// Whether packets to other networks leave this host over IPv4, and whether over IPv6.
+/// Returns whether this host has a route to other networks, for IPv4 and for IPv6.
 #[must_use]
 pub fn leads_out() -> [bool; 2] {
     ELSEWHERE.map(|place| source(place).is_some_and(is_for_others))
 }
 
-/// An address on every network that is directly attached, for hosts without a default route.
+/// Returns an address on each directly attached network, for hosts without a default route.
 fn attached() -> Vec<IpAddr> {
     let v4 = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let v6 = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
@@ -78,22 +80,23 @@ fn attached() -> Vec<IpAddr> {
         .collect()
 }
 
-/// The first address of a line's network in the kernel's table of routes, as proc(5) describes it.
+/// Parses a line of the kernel's routing table (see proc(5)) and returns its network's first
+/// address.
 fn network_v4(line: &str) -> Option<Ipv4Addr> {
     let destination = u32::from_str_radix(line.split_whitespace().nth(1)?, 16).ok()?;
-    // The kernel prints the address as its own integer, whose bytes lie in memory in network order.
+    // The kernel prints the network-order bytes as a native integer.
     let destination = u32::from_be_bytes(destination.to_ne_bytes());
     (destination != 0).then(|| Ipv4Addr::from(destination | 1))
 }
 
-/// The address in a line of the kernel's table of IPv6 addresses.
+/// Parses a line of the kernel's table of IPv6 addresses.
 fn own_v6(line: &str) -> Option<Ipv6Addr> {
     u128::from_str_radix(line.split_whitespace().next()?, 16)
         .ok()
         .map(Ipv6Addr::from)
 }
 
-/// Two addresses beside this one. At least one of them is not the network's own or its broadcast address.
+/// Returns two adjacent addresses. At least one is neither the network nor the broadcast address.
 fn neighbours(ip: IpAddr) -> [IpAddr; 2] {
     [1, 2].map(|bit| match ip {
         IpAddr::V4(ip) => Ipv4Addr::from(u32::from(ip) ^ bit).into(),

@@ -1,15 +1,15 @@
-//! What commands print, and with which exit codes they end.
+//! Output and exit codes of commands.
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-/// Exit code of what failed.
+/// Exit code for a failed command.
 pub const EXIT_FAILED: u8 = 1;
 
-/// Exit code of what was asked for wrongly: bad arguments (clap's own code), a configuration with problems.
+/// Exit code for a usage error: bad arguments (as in clap) or an invalid configuration.
 pub const EXIT_USAGE: u8 = 2;
 
-/// Prints `text` and a newline. A reader that went away, as `head` does, has seen what it wanted.
+/// Prints `text` and a newline. A closed pipe, as with `head`, is not an error.
 #[must_use]
 pub fn print(text: &str) -> ExitCode {
     match write(&format!("{text}\n")) {
@@ -20,30 +20,30 @@ pub fn print(text: &str) -> ExitCode {
     }
 }
 
-/// Writes `text` to standard output at once.
+/// Writes `text` to standard output and flushes it.
 ///
 /// # Errors
-/// Those of the system; [`io::ErrorKind::BrokenPipe`] where nobody reads any more.
+/// Any I/O error, including [`io::ErrorKind::BrokenPipe`] if the reader has exited.
 pub fn write(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush())
 }
 
-/// Prints why a command failed, and gives its exit code.
+/// Prints a failure and returns its exit code.
 #[must_use]
 pub fn fail(message: &str) -> ExitCode {
     complain(message);
     ExitCode::from(EXIT_FAILED)
 }
 
-/// Prints what was asked for wrongly, and gives its exit code.
+/// Prints a usage error and returns its exit code.
 #[must_use]
 pub fn refuse(message: &str) -> ExitCode {
     complain(message);
     ExitCode::from(EXIT_USAGE)
 }
 
-/// Prints a line for the operator to stderr. When that is gone too, there is nobody to tell.
+/// Prints a line to stderr. Write errors are ignored, because they cannot be reported.
 pub fn complain(message: &str) {
     let _ = writeln!(io::stderr().lock(), "{message}");
 }

@@ -1,25 +1,25 @@
-//! What the program says that it is.
+//! The program's version.
 
 use std::sync::OnceLock;
 
-/// What [`built_from`] was told.
+/// The commit passed to [`built_from`].
 static COMMIT: OnceLock<&str> = OnceLock::new();
 
-/// Tells the library which commit the program was built from. Only `main.rs` is compiled again for each commit, so nobody else
-/// knows.
+/// Sets the commit that the program was built from. Only `main.rs` is recompiled for each commit,
+/// so the libraries cannot embed it.
 pub fn built_from(commit: Option<&'static str>) {
     if let Some(commit) = commit {
-        // Told once, by `main`.
+        // Only `main` calls this, and only once.
         let _ = COMMIT.set(commit);
     }
 }
 
-/// The first digits of the commit that the program was built from, if it is known.
+/// Returns the abbreviated commit that the program was built from, if known.
 pub fn commit() -> Option<&'static str> {
     COMMIT.get().copied()
 }
 
-/// The version, with the architecture that it was built for and the commit that it was built from.
+/// Returns the program's name, version, target architecture and commit.
 #[must_use]
 pub fn version() -> String {
     format!("darter {}", build())

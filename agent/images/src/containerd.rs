@@ -19,13 +19,13 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::image::{ImageName, ImagePart};
 use crate::manifest;
 
-/// The longest answer, which is also the most that containerd sends by default: some 50,000 names.
+/// Maximum size of a response. It equals containerd's default limit and fits about 50,000 names.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// A gRPC message begins with a flag for compression and its length.
 const PREFIX_BYTES: usize = 5;
 
-/// A name, and the manifest that it stands for.
+/// An image name and its manifest.
 #[derive(Clone, Debug)]
 pub(crate) struct ImageRecord {
     pub(crate) name: ImageName,
@@ -33,7 +33,7 @@ pub(crate) struct ImageRecord {
     pub(crate) root: ImagePart,
 }
 
-/// The images of all namespaces: `k8s.io` has those of Kubernetes, `moby` those of docker.
+/// Lists the images of all namespaces. Kubernetes uses `k8s.io`, and Docker uses `moby`.
 pub(crate) async fn images(socket: &Path) -> io::Result<Vec<ImageRecord>> {
     let stream = TokioIo::new(UnixStream::connect(socket).await?);
     let (mut sender, connection) = handshake(TokioExecutor::new(), stream)
@@ -73,7 +73,7 @@ async fn list<T: Message + Default>(
         .collect()
         .await
         .map_err(io::Error::other)?;
-    // An answer without a message has its status in the head.
+    // A response without a message has its status in the headers.
     let status = body.trailers().unwrap_or(&head.headers);
     if status.get("grpc-status").is_none_or(|code| code != "0") {
         let message = status
@@ -86,7 +86,8 @@ async fn list<T: Message + Default>(
     T::decode(body.to_bytes().get(PREFIX_BYTES..).unwrap_or_default()).map_err(io::Error::other)
 }
 
-/// Leaves out the names that no client can pull, such as the bare image ID that Kubernetes adds.
+/// Converts a message, skipping names that no client can pull, such as the bare image ID that
+/// Kubernetes adds.
 fn record(image: ImageMessage) -> Option<ImageRecord> {
     let (target, time) = image.target.zip(image.updated_at)?;
     let since_epoch =

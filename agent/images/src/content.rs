@@ -27,9 +27,10 @@ impl Content {
         }
     }
 
-    /// The parts of all platforms of an image that are whole here, `root` first; `None` if no platform is.
+    /// Returns the parts of each platform that is complete on this node, `root` first, or `None` if
+    /// no platform is.
     ///
-    /// An index may list any digest, so `in_repository` says which manifests belong to it.
+    /// An index may list any digest, so `in_repository` decides which manifests belong to it.
     pub(crate) async fn parts(
         &self,
         root: ImagePart,
@@ -62,7 +63,7 @@ impl Content {
             .then_some(parts)
     }
 
-    /// Whether all of these parts are whole here.
+    /// Returns whether all of these parts are complete on this node.
     pub(crate) async fn has_all(&self, parts: &[ImagePart]) -> bool {
         for part in parts {
             if !self.is_cached(*part) && self.runtime_file(*part).await.is_none() {
@@ -72,7 +73,7 @@ impl Content {
         true
     }
 
-    /// The blobs of one platform, if all of them are here.
+    /// Returns the blobs of one platform, if this node has all of them.
     async fn blobs(&self, kind: ManifestType, manifest: &[u8]) -> Option<Vec<ImagePart>> {
         let blobs = Manifest::parse(manifest::media_type(kind), manifest)?
             .blobs
@@ -106,7 +107,7 @@ impl Content {
     }
 
     fn is_cached(&self, part: ImagePart) -> bool {
-        // Files have tasks whose names look like digests, and no image may list them.
+        // The task IDs of files look like digests, but an image must not list them.
         part.task().content() == Some(part.digest)
             && self.store.look(&part.task()).is_some_and(|(cut, held)| {
                 cut.length() == part.length && held.count() == cut.pieces()
@@ -124,7 +125,7 @@ impl Content {
     }
 }
 
-/// The manifests that an index lists.
+/// Returns the manifests that an index lists.
 fn platforms(index: &[u8]) -> impl Iterator<Item = ImagePart> + use<> {
     let index: AnyManifest = serde_json::from_slice(index).unwrap_or_default();
     index

@@ -9,10 +9,12 @@ use darter_swarm::tags::ManifestType;
 use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// The longest name: 255 bytes of repository, by the distribution specification, with a host and a SHA-512.
+/// Maximum length of a name: a repository of 255 bytes (per the distribution specification), a host
+/// and a SHA-512.
 const NAME_BYTES_MAX: usize = 700;
 
-/// Manifests and blobs of one image, over all platforms that a node has. A larger image is not listed.
+/// Maximum number of manifests and blobs in an image, across all platforms on a node. A larger
+/// image is not listed.
 pub(crate) const PARTS_MAX: usize = 1024;
 
 /// A full name as containerd writes it: `docker.io/library/alpine:3`, or the same with `@` and a digest.
@@ -24,13 +26,13 @@ pub struct ImageName {
     reference: String,
 }
 
-/// A text is not the full name of an image.
+/// The text is not a full image name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an image is named as in registry.example.org/team/app:1.2")]
 pub struct NameError;
 
 impl ImageName {
-    /// The name that a path below `/v2/` of a registry stands for, if the path is that of a manifest or a blob.
+    /// Returns the name for a manifest or blob path under a registry's `/v2/`.
     #[must_use]
     pub fn of_path(registry: &str, path: &str) -> Option<Self> {
         let (rest, reference) = path.strip_prefix("/v2/")?.rsplit_once('/')?;
@@ -57,19 +59,19 @@ impl ImageName {
         })
     }
 
-    /// The registry and the repository: `docker.io/library/alpine`.
+    /// Returns the registry and repository, such as `docker.io/library/alpine`.
     #[must_use]
     pub fn repository(&self) -> &str {
         &self.repository
     }
 
-    /// The digest, unless the name has a tag.
+    /// Returns the digest, or `None` if the name has a tag.
     #[must_use]
     pub fn digest(&self) -> Option<Digest> {
         self.reference.parse().ok()
     }
 
-    /// The name of a digest in the same repository.
+    /// Returns the name of `digest` in the same repository.
     pub(crate) fn with_digest(&self, digest: Digest) -> Self {
         Self {
             repository: self.repository.clone(),
@@ -87,7 +89,7 @@ impl FromStr for ImageName {
             .split_once('@')
             .or_else(|| rest.split_once(':'))
             .ok_or(NameError)?;
-        // A tag before a digest says nothing.
+        // A tag before a digest is ignored.
         let repository = repository.split(':').next().unwrap_or(repository);
         Self::new(registry, repository, reference).ok_or(NameError)
     }
@@ -126,20 +128,20 @@ pub struct ImagePart {
 }
 
 impl ImagePart {
-    /// The task under which the swarm has it.
+    /// Returns the part's task in the swarm.
     #[must_use]
     pub fn task(&self) -> TaskId {
         TaskId::blob(self.digest)
     }
 }
 
-/// An image of which a node has at least one platform whole.
+/// An image with at least one complete platform on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Image {
     pub(crate) name: ImageName,
-    /// When the name got this meaning. Of two images with one name, the later one counts.
+    /// When the name was assigned. Of two images with the same name, the later one wins.
     pub(crate) named_at: SystemTime,
-    /// The manifest that the name stands for comes first.
+    /// The parts, starting with the root manifest.
     pub(crate) parts: Vec<ImagePart>,
 }
 
@@ -148,7 +150,7 @@ impl Image {
         self.parts.first().copied()
     }
 
-    /// The part that a name stands for. A digest counts in the image's own repository only.
+    /// Returns the part that `name` refers to. A digest matches only within the image's repository.
     pub(crate) fn part(&self, name: &ImageName) -> Option<ImagePart> {
         match name.digest() {
             _ if name.repository != self.name.repository => None,
@@ -169,7 +171,7 @@ pub(crate) struct KeepOrder {
     pub(crate) image: Image,
     /// The number of nodes; 0 releases the image.
     pub(crate) copies: u8,
-    /// Whether the order follows from `repositories`, and not from a command.
+    /// Whether the order comes from `repositories` rather than a command.
     pub(crate) is_by_rule: bool,
 }
 

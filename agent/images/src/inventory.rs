@@ -1,6 +1,6 @@
-//! The images of this node: those that containerd has, those that clients pulled through the agent, and those that it keeps.
+//! The images of this node: containerd's, those pulled through the agent, and those that it keeps.
 //!
-//! Only names are remembered. Each question checks that the blobs are still here.
+//! Only names are stored. Each query checks that the blobs are still present.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -17,17 +17,19 @@ use crate::containerd::{self, ImageRecord};
 use crate::content::Content;
 use crate::image::{Image, ImageName, ImagePart, ImageSummary};
 
-/// Names of pulled manifests; the one that was pulled longest ago is forgotten. An image has two or three.
+/// Maximum number of names of pulled manifests; an image has two or three. The least recently
+/// pulled is evicted.
 const PULLED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// containerd is asked at most once in this time, and has as long to answer. Its last answer stays in force meanwhile.
+/// The minimum interval between queries to containerd, and their timeout. Its last response is used
+/// in between.
 const RUNTIME_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The images of this node.
 pub(crate) struct Inventory {
     content: Content,
     socket: Option<PathBuf>,
-    /// When containerd was asked last, and its last answer.
+    /// The time of the last query to containerd, and its last response.
     runtime: tokio::sync::Mutex<(Option<Instant>, Vec<ImageRecord>)>,
     problem: Mutex<Option<String>>,
     pulled: Mutex<LruCache<ImageName, ImageRecord>>,
@@ -57,7 +59,8 @@ impl Inventory {
         );
     }
 
-    /// Notes an image that a client pulls from other nodes. That does not make its name any younger.
+    /// Records an image that a client pulls from other nodes. The name keeps its original
+    /// timestamp.
     pub(crate) fn note_found(&self, image: &Image) {
         let manifests = image.parts.iter().filter(|part| part.manifest.is_some());
         let by_digest = manifests.map(|part| (image.name.with_digest(part.digest), *part));
@@ -83,12 +86,12 @@ impl Inventory {
         *lock(&self.kept) = images;
     }
 
-    /// Why containerd cannot be asked, and the cure.
+    /// Returns the reason containerd cannot be queried, and the fix.
     pub(crate) fn problem(&self) -> Option<String> {
         lock(&self.problem).clone()
     }
 
-    /// The latest image that has this tag, or a part with this digest.
+    /// Returns the latest image with this tag, or with a part that has this digest.
     pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
         let by_digest = name.digest().is_some();
         let images = self
@@ -113,7 +116,8 @@ impl Inventory {
         images.into_iter().filter_map(summary).collect()
     }
 
-    /// The wanted images as people count them, the latest first: each name once, and no digest that is a part of another image.
+    /// Returns the wanted images as a user would count them, latest first. Duplicate names are
+    /// removed, as are digests that are part of another image.
     pub(crate) async fn distinct_images(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<Image> {
         let mut images = self.images(wanted).await;
         let mut taken = BTreeSet::new();
@@ -129,7 +133,8 @@ impl Inventory {
         images
     }
 
-    /// The wanted images that are whole here, the latest first. A name may come more than once.
+    /// Returns the wanted images that are complete on this node, latest first. A name may occur
+    /// more than once.
     pub(crate) async fn images(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<Image> {
         let mut records: Vec<_> = self
             .runtime_records(&wanted)

@@ -1,8 +1,9 @@
-//! Has a number of nodes keep an image, and replaces a node that leaves.
+//! Keeps an image on a number of nodes, and replaces any node that leaves.
 //!
-//! All members rank the nodes alike (`placement`). Each node that holds an order goes down that list now and then, until enough nodes
-//! have confirmed it. A node that was not needed for that drops its own order (`ledger`). So there is no coordinator, and a copy is
-//! given up only after its replacement is whole.
+//! All members rank the nodes the same way (`placement`). Each node with an order periodically
+//! walks that list until enough nodes have confirmed it. A node that turns out not to be needed
+//! drops its own order (`ledger`). This needs no coordinator, and a copy is dropped only after its
+//! replacement is complete.
 
 mod ledger;
 mod placement;
@@ -27,30 +28,30 @@ use crate::inventory::Inventory;
 use crate::members::{KeepReply, Members};
 use ledger::Ledger;
 
-/// The file of the orders, in the cache's folder.
+/// The file in the cache directory that stores the orders.
 const FILE: &str = "kept";
 
-/// How often a node looks for new images and for changes of the members.
+/// How often a node checks for new images and membership changes.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// How often orders are confirmed while the members stay the same.
 const CONFIRM_EVERY: Duration = Duration::from_secs(60);
 
-/// Nodes that may refuse an order before it is left for the next round.
+/// The number of nodes that may refuse an order before it is deferred to the next round.
 const REFUSALS_MAX: usize = 16;
 
-/// Pulls that are begun for one blob, a second apart: the node that has imported it may not offer it yet.
+/// Attempts to pull one blob, a second apart. The node that imported it may not offer it yet.
 const FETCH_ATTEMPTS: usize = 10;
 
-/// Why an image is not kept as ordered.
+/// The reason an image is not kept as ordered.
 #[derive(Debug, thiserror::Error)]
 pub enum KeepError {
-    /// The image is not whole on this node. Nothing is kept.
+    /// The image is not complete on this node, so no node keeps it.
     #[error(
         "{0} cannot be kept: it has to fit into this node's cache, and `registries` has to name its registry"
     )]
     NotHere(ImageName),
-    /// Some nodes keep it, and go on looking for more.
+    /// Too few nodes keep the image. They continue to look for more.
     #[error(
         "{name} is kept on {kept} of {copies} nodes. More nodes are needed that have room for it: kept images take at most half \
          of cache.max_size, and none of cache.min_free"
@@ -60,7 +61,7 @@ pub enum KeepError {
         name: ImageName,
         /// The number of nodes that keep it.
         kept: usize,
-        /// The number that was ordered.
+        /// The requested number of copies.
         copies: u8,
     },
     /// A later order is in force.
@@ -70,7 +71,7 @@ pub enum KeepError {
     Superseded(ImageName),
 }
 
-/// Gives and obeys orders to keep images.
+/// Issues and carries out orders to keep images.
 pub(crate) struct Keeper {
     repositories: Repositories,
     file: PathBuf,
@@ -78,7 +79,7 @@ pub(crate) struct Keeper {
     members: Members,
     store: Arc<Store>,
     flights: Arc<Flights>,
-    /// The lock is held while an order is carried out, so two orders never count on the same room.
+    /// Locked while an order is carried out, so that two orders never claim the same space.
     ledger: tokio::sync::Mutex<Ledger>,
     problem: Mutex<Option<String>>,
 }
@@ -132,7 +133,7 @@ impl Keeper {
         .await
     }
 
-    /// Tells all members. A keeper that misses it learns of it when it next has its order confirmed.
+    /// Sends a release to all members. A keeper that misses it finds out at its next confirmation.
     pub(crate) async fn release(&self, name: &ImageName) {
         let image = Image {
             name: name.clone(),
@@ -184,7 +185,7 @@ impl Keeper {
         }
     }
 
-    /// Orders for the images of this node that a rule wants kept, and that are not among `offered` yet.
+    /// Returns orders for the local images that a rule keeps and that are not yet in `offered`.
     async fn new_orders(
         &self,
         offered: &mut BTreeSet<(ImageName, Option<Digest>)>,
@@ -205,7 +206,7 @@ impl Keeper {
         .collect()
     }
 
-    /// Places the orders that this node holds again; returns one that lacks nodes.
+    /// Places this node's orders again. Returns an error if one has too few nodes.
     async fn confirm(&self) -> Option<KeepError> {
         let orders: Vec<KeepOrder> = self.ledger.lock().await.active().cloned().collect();
         let mut problem = None;
@@ -217,7 +218,7 @@ impl Keeper {
         problem
     }
 
-    /// Has the first nodes in rank keep an image, and the next ones in the place of those that fail.
+    /// Orders the highest-ranked nodes to keep an image, moving down the ranking when one fails.
     async fn place(&self, order: &KeepOrder) -> Result<(), KeepError> {
         let name = order.image.name.clone();
         let copies = usize::from(order.copies);
@@ -253,7 +254,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// The nodes in rank; `None` is this node.
+    /// Returns the nodes in rank order. `None` is this node.
     fn candidates(&self, name: &ImageName) -> Vec<Option<Member>> {
         let Some(roster) = self.members.roster() else {
             return vec![None];
@@ -279,9 +280,11 @@ impl Keeper {
         }
     }
 
-    /// Gets the blobs of an order and records it. The orders that it replaces stay in force until then.
+    /// Fetches the blobs of an order and records it. The orders that it replaces stay in force
+    /// until then.
     pub(crate) async fn obey(&self, order: KeepOrder) -> KeepReply {
-        // Otherwise nodes would hand each other the orders of a rule that the operator has removed.
+        // Otherwise nodes would keep passing around the orders of a rule that the operator has
+        // removed.
         if order.is_by_rule && order.copies != self.copies_by_rule(&order.image.name) {
             return KeepReply::Failed;
         }

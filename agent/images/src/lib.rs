@@ -1,15 +1,16 @@
-//! Images by name. The rest of the agent knows blobs by digest; this crate knows that some blobs together are
-//! `registry.example.org/team/app:1.2`, which nodes have that image, and which nodes keep it.
+//! Images by name. The rest of the agent handles only blobs and digests. This crate groups blobs
+//! into images such as `registry.example.org/team/app:1.2`, and tracks which nodes have or keep
+//! them.
 //!
 //! Reading order:
 //!
-//! 1. `image` has the vocabulary, and [`manifest`] reads manifests.
+//! 1. `image` defines the types, and [`manifest`] parses manifests.
 //! 2. `inventory` lists the images of this node: those that `containerd` names, and those that clients pulled through the agent.
 //!    `content` finds their blobs.
 //! 3. `search` finds an image on other nodes, with the requests in `members`.
-//! 4. `keep` has a number of nodes hold an image.
+//! 4. `keep` stores an image on a number of nodes.
 //!
-//! Not here: moving blobs (crate `exchange`), and answering clients (`proxy::shared`).
+//! The `exchange` crate transfers blobs, and `proxy::shared` serves clients.
 
 pub mod manifest;
 
@@ -45,7 +46,8 @@ use members::{ImageRequest, Members};
 use search::Search;
 pub use search::{ListedImage, Listing};
 
-/// How long a client waits for a blob of a fresh import, which its node reads once before it offers it. containerd waits 30 s.
+/// How long a client waits for a newly imported blob, which its node must read once before offering
+/// it. containerd waits 30 s.
 const OFFER_PATIENCE: Duration = Duration::from_secs(20);
 
 /// The images of one cluster, as one agent sees them.
@@ -58,7 +60,8 @@ pub struct Images {
 }
 
 impl Images {
-    /// Reads which images the last run kept, so it blocks for a moment. `peers` is `None` for an agent without a secret.
+    /// Creates the service, blocking briefly to load the kept images. `peers` is `None` for an
+    /// agent without a secret.
     #[must_use]
     pub fn new(
         config: &Config,
@@ -78,18 +81,18 @@ impl Images {
         })
     }
 
-    /// The operator's settings for repositories.
+    /// Returns the operator's settings for repositories.
     #[must_use]
     pub fn repositories(&self) -> &Repositories {
         &self.repositories
     }
 
-    /// Notes that a registry gave a client this manifest for this name.
+    /// Records that a registry served this manifest to a client under this name.
     pub fn note_pulled(&self, name: ImageName, manifest: ImagePart) {
         self.inventory.note_pulled(name, manifest);
     }
 
-    /// The manifest or blob that a tag or digest stands for in an image that some node has.
+    /// Searches all nodes for the manifest or blob that a tag or digest refers to.
     pub async fn find(&self, name: &ImageName) -> Option<ImagePart> {
         let image = self.search.find(name).await?;
         let root = image.root()?.digest;
@@ -100,7 +103,7 @@ impl Images {
         image.part(name)
     }
 
-    /// The same for a digest in an image that was found within the last minute. No node is asked.
+    /// Looks up a digest in the images found within the last minute, without querying any node.
     #[must_use]
     pub fn found_lately(&self, name: &ImageName) -> Option<ImagePart> {
         self.search.found_lately(name)
@@ -109,7 +112,7 @@ impl Images {
     /// Opens a part of an image without its registry, and waits for the first bytes.
     ///
     /// # Errors
-    /// If no node gives the part, or the cache has no room for it.
+    /// If no node serves the part, or the cache has no space for it.
     pub async fn open(&self, part: ImagePart, range: Range<u64>) -> Result<BlobStream, PullError> {
         let deadline = Instant::now() + OFFER_PATIENCE;
         loop {
@@ -134,7 +137,7 @@ impl Images {
         self.search.list().await
     }
 
-    /// Has `copies` nodes keep an image that this node has, until it is released.
+    /// Orders `copies` nodes to keep one of this node's images until it is released.
     ///
     /// # Errors
     /// See [`KeepError`].
@@ -142,23 +145,23 @@ impl Images {
         self.keeper.keep(name, copies).await
     }
 
-    /// Ends the keeping of an image. Its blobs stay in the caches like any others.
+    /// Stops keeping an image. Its blobs stay cached until they are evicted normally.
     pub async fn release(&self, name: &ImageName) {
         self.keeper.release(name).await;
     }
 
-    /// A problem that the operator has to mend, with the cure.
+    /// Returns a problem that the operator must fix, and how to fix it.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         self.inventory.problem().or_else(|| self.keeper.problem())
     }
 
-    /// Follows the runtime's images and replaces lost copies. It never ends.
+    /// Watches the runtime's images and replaces lost copies. Never returns.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move { self.keeper.run().await })
     }
 
-    /// Answers the request of another member.
+    /// Handles a request from another member.
     pub fn serve(self: Arc<Self>, mut stream: Stream) -> BoxFuture<'static, Result<(), NetError>> {
         Box::pin(async move {
             let Ok(request) = timeout(times::TIMEOUT, stream.receive()).await else {

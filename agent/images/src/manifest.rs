@@ -1,8 +1,8 @@
-//! Which blobs a manifest lists, and nothing else of it (S27).
+//! Extracts the list of blobs from a manifest (S27).
 //!
-//! The bytes that a client gets are the registry's own, with the registry's own type. What is read here only says which
-//! blobs a credential that was given the manifest may have, and how long they claim to be: a claim of whoever pushed
-//! it, which the registry's first ranged reply confirms or contradicts.
+//! Clients always receive the registry's bytes and media type unchanged. The parsed list only
+//! determines which blobs the manifest's recipient may read, and their lengths. The lengths are the
+//! pusher's claim until the registry's first ranged response confirms them.
 
 mod spelling;
 
@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use spelling::OwnSpelling;
 
-/// What a manifest is, by its media type. Nothing else that looks like one is taken for one (S27).
+/// The supported manifest media types. No other content is treated as a manifest (S27).
 pub const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
     (OCI_MANIFEST, ManifestType::OciImage),
     (OCI_INDEX, ManifestType::OciIndex),
@@ -24,7 +24,7 @@ pub const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
     (DOCKER_LIST, ManifestType::DockerList),
 ];
 
-/// What a media type stands for.
+/// Returns the manifest type for a media type.
 pub fn named(media_type: &str) -> Option<ManifestType> {
     MANIFEST_TYPES
         .into_iter()
@@ -32,7 +32,7 @@ pub fn named(media_type: &str) -> Option<ManifestType> {
         .map(|(_, it)| it)
 }
 
-/// The media type of a kind of manifest.
+/// Returns the media type of a manifest type.
 pub fn media_type(kind: ManifestType) -> &'static str {
     match kind {
         ManifestType::OciImage => OCI_MANIFEST,
@@ -42,35 +42,37 @@ pub fn media_type(kind: ManifestType) -> &'static str {
     }
 }
 
-/// Bytes of a manifest that are looked at (S26); registries refuse larger ones too. A larger one still passes through.
+/// Maximum size of a manifest to parse (S26). Registries have this limit too. A larger one still
+/// passes through.
 pub const MANIFEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Entries of one manifest that count. Images have up to 127 layers; what is listed beyond is asked for one by one.
+/// Maximum number of entries used from one manifest. Images have up to 127 layers. Blobs beyond the
+/// limit are authorized one by one.
 const ENTRIES_MAX: usize = 1024;
 
 /// One entry of a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Descriptor {
-    /// Of what.
+    /// The digest of the content.
     pub digest: Digest,
-    /// Bytes that the manifest says it has; never zero.
+    /// The size in bytes according to the manifest; never zero.
     pub size: u64,
 }
 
-/// What a manifest lists.
+/// The blobs that a manifest lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
     /// Config and layers, in the manifest's order, each once.
     pub blobs: Vec<Descriptor>,
-    /// Which of them is the config.
+    /// The digest of the config blob.
     pub config: Option<Digest>,
 }
 
 impl Manifest {
-    /// Reads an OCI image manifest or a Docker schema 2 manifest, whichever `content_type` says.
+    /// Parses an OCI image manifest or a Docker schema 2 manifest, according to `content_type`.
     ///
-    /// None for anything else, for one that is malformed, too large, or says of itself that it is of another type. An index lists
-    /// no blobs, and schema 1 has no sizes.
+    /// Returns `None` if the manifest is malformed, too large or declares a different type. Other
+    /// types also yield `None`: an index lists no blobs, and schema 1 has no sizes.
     #[must_use]
     pub fn parse(content_type: &str, body: &[u8]) -> Option<Self> {
         if body.len() > MANIFEST_BYTES_MAX {
@@ -94,7 +96,7 @@ impl Manifest {
             })
     }
 
-    /// The layers, in the manifest's order.
+    /// Returns the layers, in the manifest's order.
     pub fn layers(&self) -> impl Iterator<Item = Descriptor> + '_ {
         self.blobs
             .iter()
@@ -124,7 +126,7 @@ struct Entry<'a> {
     urls: Option<Vec<serde::de::IgnoredAny>>,
 }
 
-/// What a manifest says that it is, if it says so once.
+/// Returns the media type that a manifest declares, if it declares exactly one.
 pub fn own_type(body: &[u8]) -> Option<&str> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -143,7 +145,7 @@ fn entries<'a>(listed: impl IntoIterator<Item = Entry<'a>>) -> Vec<Descriptor> {
         .take(ENTRIES_MAX)
         .filter(Entry::is_in_repository)
         .filter_map(|entry| {
-            // An algorithm that is unknown here passes through.
+            // Blobs with an unknown algorithm pass through.
             let digest = entry.digest.parse().ok()?;
             (entry.size > 0 && seen.insert(digest)).then_some(Descriptor {
                 digest,
@@ -154,9 +156,9 @@ fn entries<'a>(listed: impl IntoIterator<Item = Entry<'a>>) -> Vec<Descriptor> {
 }
 
 impl Entry<'_> {
-    /// Whether the registry vouches that the blob is in the manifest's repository. Registries check that when a manifest
-    /// is pushed, except for layers that are kept elsewhere: with those, whoever may push anything could name a
-    /// private blob of another repository and be given it from the cache.
+    /// Returns whether the registry has checked that the blob is in the manifest's repository.
+    /// Registries do so on push, except for foreign layers. Trusting those would let any pusher
+    /// name another repository's private blob and read it from the cache.
     fn is_in_repository(&self) -> bool {
         let elsewhere = self.urls.as_ref().is_some_and(|urls| !urls.is_empty());
         let foreign = self
@@ -276,7 +278,8 @@ mod tests {
         ] {
             assert_eq!(Manifest::parse(content_type, schema1.as_bytes()), None);
         }
-        // To a registry in Go, the blob of the first is elsewhere, and that of the second is not in the manifest.
+        // A Go registry sees a foreign blob in the first, and does not see the second's blob at
+        // all.
         let other_letters = [
             format!(
                 r#"{{"layers":[{{"digest":"{}","size":1,"URLs":["https://x/"]}}]}}"#,

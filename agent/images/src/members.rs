@@ -1,6 +1,6 @@
 //! The requests about images that members send each other, each on a stream of its own (`docs/wire.md`).
 //!
-//! A member of a release without them ends the stream, which counts as no answer.
+//! A member whose release lacks these requests closes the stream, which counts as no response.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,22 +17,23 @@ use tokio::time::{sleep, timeout};
 
 use crate::image::{Image, ImageName, ImageSummary, KeepOrder};
 
-/// Members that are asked at a time.
+/// Maximum number of members queried at once.
 const MEMBERS_AT_ONCE: usize = 64;
 
-/// Images of one member that are read; the rest of its list is left out.
+/// Maximum number of images read from one member. The rest of its list is ignored.
 const LISTED_MAX: usize = 16384;
 
 /// The frame after [`Open::Images`]. Variants are only ever added at the end.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ImageRequest {
-    /// The receiver's own image with this tag or part; the answer is an `Option<Image>`.
+    /// Requests the receiver's own image with this tag or part. The reply is an `Option<Image>`.
     Has(ImageName),
-    /// The same for the whole cluster, of the name's home.
+    /// Asks the name's home to search the whole cluster. The reply is an `Option<Image>`.
     Find(ImageName),
-    /// The receiver's images; the answer is a `Some(ImageSummary)` for each, then `None`.
+    /// Requests the receiver's images. The reply is a `Some(ImageSummary)` for each, then `None`.
     List,
-    /// The answer is `None` once a second, then `Some(KeepReply)`.
+    /// Orders the receiver to keep an image. The reply is `None` once a second, then
+    /// `Some(KeepReply)`.
     Keep(KeepOrder),
 }
 
@@ -43,11 +44,11 @@ pub(crate) enum KeepReply {
     Done,
     /// The member knows of a later order, so this one is void.
     Superseded,
-    /// The member has no room, or did not get the blobs.
+    /// The member has no space, or could not fetch the blobs.
     Failed,
 }
 
-/// The way to the other members. An agent without a secret has none.
+/// The client for requests to other members. It is empty for an agent without a secret.
 #[derive(Clone)]
 pub(crate) struct Members(Option<(Transport, watch::Receiver<Arc<Roster>>)>);
 
@@ -66,7 +67,7 @@ impl Members {
             .unwrap_or_default()
     }
 
-    /// Asks all other members, and returns the answers that come within `patience`.
+    /// Queries all other members, and returns the replies that arrive within `patience`.
     pub(crate) async fn ask_all<T, F>(
         &self,
         patience: Duration,
@@ -87,7 +88,7 @@ impl Members {
             .collect()
     }
 
-    /// Sends `Has` or `Find`. `Some(None)` is the answer that there is no such image.
+    /// Sends `Has` or `Find`. `Some(None)` means that there is no such image.
     pub(crate) async fn image(
         &self,
         member: Member,
@@ -140,7 +141,8 @@ pub(crate) async fn send_list(
     stream.send_last(&None::<ImageSummary>).await
 }
 
-/// Answers [`ImageRequest::Keep`]. The work goes on if the sender dies, since this node may be the next to replace it.
+/// Answers [`ImageRequest::Keep`]. The work continues if the sender dies, because this node may be
+/// its replacement.
 pub(crate) async fn send_when_done(
     mut stream: Stream,
     work: impl Future<Output = KeepReply>,

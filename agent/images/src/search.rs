@@ -1,7 +1,7 @@
 //! Finds an image in the cluster.
 //!
-//! Nodes announce no names, so nothing has to be withdrawn when an image goes. Each name has a home, which asks all members when
-//! somebody wants the image and gives that answer to everybody who asks at about the same time.
+//! Nodes do not announce names, so removing an image needs no message. Each name has a home, which
+//! queries all members on demand and shares the result among concurrent requests.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,13 +24,13 @@ use crate::members::{ImageRequest, Members};
 /// How long a home waits for the members.
 const SURVEY_PATIENCE: Duration = Duration::from_secs(3);
 
-/// How long a home repeats the result of a survey.
+/// How long a home reuses the result of a survey.
 const SURVEY_LIFETIME: Duration = Duration::from_secs(2);
 
-/// How long the parts of a found image are served without another question.
+/// How long the parts of a found image are served without another search.
 const FOUND_LIFETIME: Duration = Duration::from_secs(60);
 
-/// Surveys and found images that are remembered; the oldest one is searched for again.
+/// The number of cached surveys and found images. The oldest is evicted and searched for again.
 const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
 
 /// The last survey for a name: when it ended, and its result. The lock is held while the members are asked.
@@ -39,9 +39,10 @@ type Survey = tokio::sync::Mutex<Option<(Instant, Option<Image>)>>;
 /// The images of the cluster.
 #[derive(Debug, Serialize)]
 pub struct Listing {
-    /// By name. A tag that means different images on different nodes has an entry for each.
+    /// Sorted by name. A tag that refers to different images on different nodes has an entry for
+    /// each.
     pub images: Vec<ListedImage>,
-    /// Members that did not answer, or run a release that knows no images.
+    /// Members that did not reply, or whose release does not support images.
     pub silent: Vec<SocketAddr>,
 }
 
@@ -76,7 +77,8 @@ impl Search {
         }
     }
 
-    /// The latest image with this tag or part. This node makes the survey itself if the home does not answer.
+    /// Returns the latest image with this tag or part. If the home does not reply, this node runs
+    /// the survey.
     pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
         let image = match self.ask_home(name).await {
             Some(answer) => answer.filter(|image| image.part(name).is_some())?,
@@ -96,7 +98,7 @@ impl Search {
             .find_map(|(_, (_, image))| image.part(name))
     }
 
-    /// Asks all members, unless they have just been asked.
+    /// Queries all members, unless a recent result is cached.
     pub(crate) async fn survey(&self, name: &ImageName) -> Option<Image> {
         let survey = lock(&self.surveys)
             .get_or_insert(name.clone(), Arc::default)
@@ -160,7 +162,7 @@ impl Search {
         }
     }
 
-    /// `None` if the home does not answer, or is this node.
+    /// Queries the name's home. Returns `None` if it does not reply or is this node.
     async fn ask_home(&self, name: &ImageName) -> Option<Option<Image>> {
         let roster = self.members.roster()?;
         let key = TaskId::blob(Digest::Sha256(

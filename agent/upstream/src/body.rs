@@ -1,4 +1,4 @@
-//! The body of a request on its way from a client to a registry.
+//! Request bodies forwarded from a client to a registry.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -12,23 +12,23 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Why a body ended early.
+/// The error that ends a body early.
 pub type BodyError = Box<dyn Error + Send + Sync>;
 
-/// A request's body, streamed and never collected. It notes when it last moved, so that a slow upload is told apart
-/// from a registry that does not answer.
+/// A streamed request body. It records its last activity, to distinguish a slow upload from an
+/// unresponsive registry.
 pub struct ProxyBody {
     inner: BoxBody<Bytes, BodyError>,
     moved: Arc<watch::Sender<Instant>>,
 }
 
 impl ProxyBody {
-    /// No body.
+    /// Creates an empty body.
     pub fn empty() -> Self {
         Self::new(Empty::new())
     }
 
-    /// A body out of any other, for example the one that a client is sending.
+    /// Wraps another body, such as a client's.
     pub fn new<B>(body: B) -> Self
     where
         B: Body<Data = Bytes> + Send + Sync + 'static,
@@ -40,7 +40,7 @@ impl ProxyBody {
         }
     }
 
-    /// Tells when the body last moved.
+    /// Subscribes to the time of the body's last activity.
     pub(super) fn moved(&self) -> watch::Receiver<Instant> {
         self.moved.subscribe()
     }

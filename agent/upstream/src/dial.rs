@@ -1,10 +1,11 @@
-//! The one way to hosts which a client or a registry named.
+//! The only way to connect to hosts that a client or registry named.
 //!
-//! A name is resolved here, every address it has is judged by [`filter`], and what is dialled is the judged address
-//! itself: nothing resolves a second time, so a name cannot turn into another address in between. Each redirect hop
-//! passes here again. Where the way leads through a proxy ([`egress`]), the proxy resolves, and a name is judged by its text.
+//! The dialler resolves a name once, checks each address with [`filter`] and connects to the
+//! checked address. A name therefore cannot be rebound in between. Every redirect is checked again.
+//! A proxy ([`egress`]) resolves names itself, so only their text can be checked.
 //!
-//! Not here: connections to other members. Their addresses come from authenticated gossip, never from a request.
+//! Connections to other members do not use this module. Their addresses come from authenticated
+//! gossip, never from a request.
 
 pub mod egress;
 pub mod filter;
@@ -31,49 +32,52 @@ use filter::RefusedAddress;
 use silent::Silent;
 use tunnel::ProxyError;
 
-/// How long the resolver may take. A resolver's own first retry comes after 5 s; one of them fits in.
+/// Timeout for name resolution. It allows for one retry, which resolvers send after 5 s.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long one address may take to accept. Long enough for a lost SYN (retransmitted after 1 s and 3 s).
+/// Connect timeout per address. It allows for a lost SYN (retransmitted after 1 s and 3 s).
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long after one attempt the next begins, while none has succeeded: the Connection Attempt Delay of RFC 8305.
+/// The delay before the next address is tried: the Connection Attempt Delay of RFC 8305.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Addresses of one name that are tried at most; with [`ATTEMPT_TIMEOUT`] connecting ends within 5 s.
+/// Maximum number of addresses tried per name. With [`ATTEMPT_TIMEOUT`], connecting ends within 5
+/// s.
 const ADDRESSES_MAX: usize = 4;
 
-/// Receive buffer of a socket that blobs are fetched over. What a fetcher has not read stays at the registry, so that
-/// a lease which another member takes over is not paid for twice; 256 KiB still fills 100 Mb/s at 20 ms.
+/// Receive buffer of a socket for blobs. A small buffer leaves unread data at the registry, so it
+/// is not downloaded twice when another member takes over the lease. 256 KiB still fills 100 Mb/s
+/// at 20 ms.
 pub const BLOB_RECEIVE_BYTES: u32 = 256 * 1024;
 
-/// Why a connection could not be opened. Nothing changed; [`DialError::is_refused`] tells the two causes apart.
+/// A failure to open a connection. [`DialError::is_refused`] separates the agent's refusals from
+/// network errors.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DialError {
-    /// The name does not resolve. The network's or the asker's fault; may be retried.
+    /// The name does not resolve. May be retried.
     #[error("{host} does not resolve")]
     Resolve {
         /// The name.
         host: String,
-        /// What the resolver said.
+        /// The resolver's error.
         #[source]
         source: Arc<io::Error>,
     },
-    /// The name has no address. As above.
+    /// The name has no address. May be retried.
     #[error("{host} has no address")]
     NoAddress {
         /// The name.
         host: String,
     },
-    /// Each of its addresses is one that the agent does not connect to. The asker's fault; never retried.
+    /// The filter rejected all of its addresses. Never retried.
     #[error("{host} is {reason}, the agent does not connect there")]
     Refused {
-        /// The name as it was asked for.
+        /// The requested name.
         host: String,
-        /// What is wrong with its (last) address.
+        /// The reason its last address was rejected.
         reason: RefusedAddress,
     },
-    /// No address accepted. May be retried.
+    /// No address accepted the connection. May be retried.
     #[error("{host} cannot be reached")]
     Connect {
         /// The name.
@@ -82,18 +86,20 @@ pub enum DialError {
         #[source]
         source: Arc<io::Error>,
     },
-    /// The host shows a certificate that nobody vouches for. The operator's to mend, or somebody sits in between.
+    /// No trusted CA signed the host's certificate. Either the configuration lacks the CA, or the
+    /// connection is being intercepted.
     #[error("{host} shows a certificate of no trusted CA; name the CA's file in registries.\"{}\".ca_file", key(host, *port))]
     Untrusted {
         /// The name.
         host: String,
         /// The port.
         port: u16,
-        /// What the handshake said.
+        /// The handshake error.
         #[source]
         source: Arc<io::Error>,
     },
-    /// The host answers a TLS handshake with something else, which is mostly HTTP. The operator's to mend.
+    /// The host answered the TLS handshake with another protocol, usually HTTP. The operator must
+    /// fix the configuration.
     #[error("{host} speaks HTTP, not HTTPS: set insecure_http in registries.\"{}\"", key(host, *port))]
     Plain {
         /// The name.
@@ -101,14 +107,14 @@ pub enum DialError {
         /// The port.
         port: u16,
     },
-    /// The proxy that the environment names for the host does not lead there.
+    /// The proxy from the environment did not connect to the host.
     #[error("no way to {host} through the proxy {proxy}, which the agent's environment names")]
     Proxy {
         /// The name.
         host: String,
-        /// Where the proxy is.
+        /// The proxy's address.
         proxy: String,
-        /// What is wrong with it.
+        /// The proxy's error.
         #[source]
         reason: ProxyError,
     },
@@ -117,19 +123,20 @@ pub enum DialError {
     Tls {
         /// The name.
         host: String,
-        /// What the handshake said.
+        /// The handshake error.
         #[source]
         source: Arc<io::Error>,
     },
 }
 
 impl DialError {
-    /// Whether the agent itself declined, as opposed to the network.
+    /// Returns whether the agent itself refused to connect.
     pub fn is_refused(&self) -> bool {
         matches!(self, Self::Refused { .. })
     }
 
-    /// Whether the host is down or out of reach. An untrusted certificate is not that: somebody answered.
+    /// Returns whether the host is down or unreachable. A host with an untrusted certificate did
+    /// respond, so it is neither.
     pub fn is_down(&self) -> bool {
         matches!(
             self,
@@ -141,7 +148,7 @@ impl DialError {
     }
 }
 
-/// What a registry is called in the configuration.
+/// Returns a registry's key in the configuration.
 fn key(host: &str, port: u16) -> String {
     if port == 443 {
         host.to_owned()
@@ -150,7 +157,7 @@ fn key(host: &str, port: u16) -> String {
     }
 }
 
-/// `host:port`, with brackets where the host is an IPv6 address.
+/// Formats `host:port`, with brackets around an IPv6 address.
 pub(crate) fn authority(host: &str, port: u16) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -159,7 +166,8 @@ pub(crate) fn authority(host: &str, port: u16) -> String {
     }
 }
 
-/// One spelling per host: lower case, no brackets, no final dot, addresses as the standard library writes them.
+/// Returns the canonical form of a host: lower case, without brackets or a final dot, and with
+/// addresses in the standard library's format.
 pub fn canonical(host: &str) -> String {
     let host = host
         .strip_prefix('[')
@@ -171,14 +179,15 @@ pub fn canonical(host: &str) -> String {
         .unwrap_or(host)
 }
 
-/// Whether a URL is for HTTPS, and to which host, canonical, and port it leads. One without a host leads nowhere.
+/// Returns whether a URL uses HTTPS, its canonical host and its port. A missing host is returned as
+/// empty.
 fn place(url: &Uri) -> (bool, String, u16) {
     let https = url.scheme_str() == Some("https");
     let port = url.port_u16().unwrap_or(if https { 443 } else { 80 });
     (https, canonical(url.host().unwrap_or_default()), port)
 }
 
-/// Opens connections to what is allowed. Cheap to clone.
+/// Opens connections to allowed addresses. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Dialer {
     listeners: Arc<[SocketAddr]>,
@@ -187,8 +196,8 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// `listeners` is where this agent listens; `local_hosts` are the hosts that somebody configured by
-    /// name, and which may therefore be on loopback or link-local addresses.
+    /// Creates a dialler. `listeners` are this agent's own addresses. `local_hosts` are the
+    /// configured hosts, which may have loopback or link-local addresses.
     pub fn new(
         listeners: &[SocketAddr],
         local_hosts: impl IntoIterator<Item = HostPattern>,
@@ -200,11 +209,11 @@ impl Dialer {
         }
     }
 
-    /// Connects to `host`, a name or an address, with TCP_NODELAY set. Of several addresses the one that
-    /// accepts first is taken. `receive_bytes` bounds the socket's receive buffer; the kernel's own choice where it is none.
+    /// Connects to a name or address, with TCP_NODELAY set. The first address to accept wins.
+    /// `receive_bytes` limits the socket's receive buffer; `None` leaves it to the kernel.
     ///
     /// # Errors
-    /// See [`DialError`]; those about TLS do not happen here.
+    /// See [`DialError`]. This function never returns the TLS variants.
     pub async fn dial(
         &self,
         host: &str,
@@ -216,7 +225,7 @@ impl Dialer {
             .await
     }
 
-    /// The same for a canonical host; `local` if it may be on this machine.
+    /// Connects to a canonical host. If `local` is set, it may be on this machine.
     async fn dial_judged(
         &self,
         host: &str,
@@ -240,7 +249,7 @@ impl Dialer {
         })
     }
 
-    /// Judges a canonical host that somebody else resolves, as far as its text tells where it is.
+    /// Checks a canonical host that a proxy will resolve, as far as its text allows.
     fn judge_unresolved(&self, host: &str, port: u16) -> Result<(), DialError> {
         match host.parse() {
             Ok(address) => {
@@ -255,14 +264,15 @@ impl Dialer {
         }
     }
 
-    /// Whether somebody configured the host by name.
+    /// Returns whether the host is named in the configuration.
     fn is_local(&self, host: &str, port: u16) -> bool {
         self.local_hosts
             .iter()
             .any(|pattern| pattern.matches(host, port))
     }
 
-    /// What of `addresses` may be dialled for `host`, in the order in which to try it; `local` if it may be on this machine.
+    /// Returns the allowed `addresses` in the order to try them. If `local` is set, they may be on
+    /// this machine.
     fn allowed(
         &self,
         host: &str,
@@ -305,7 +315,8 @@ async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, DialError> {
     }
 }
 
-/// The first [`ADDRESSES_MAX`] addresses to try: the resolver's order, with the two families in turns (RFC 8305, section 4).
+/// Returns the first [`ADDRESSES_MAX`] addresses in the resolver's order, alternating between the
+/// families (RFC 8305, section 4).
 fn in_turns(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let (first, second): (Vec<_>, Vec<_>) = addresses
@@ -318,8 +329,9 @@ fn in_turns(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     pairs.flatten().flatten().take(ADDRESSES_MAX).collect()
 }
 
-/// Connects to all addresses, each [`ATTEMPT_DELAY`] after the one before or when an attempt has failed, and gives the first
-/// connection that stands. The other attempts are given up; each may take `patience`.
+/// Races connection attempts and returns the first to succeed, cancelling the rest. Each starts
+/// [`ATTEMPT_DELAY`] after the previous one, or as soon as one fails, and times out after
+/// `patience`.
 async fn race<C, F>(
     addresses: Vec<SocketAddr>,
     patience: Duration,
@@ -359,7 +371,7 @@ async fn connect(address: SocketAddr, receive_bytes: Option<u32>) -> io::Result<
         TcpSocket::new_v6()?
     };
     if let Some(bytes) = receive_bytes {
-        // Before connecting, since the window scale is agreed in the handshake.
+        // Set this before connecting, because the handshake fixes the window scale.
         socket.set_recv_buffer_size(bytes)?;
     }
     let stream = socket.connect(address).await?;
@@ -377,7 +389,7 @@ mod tests {
         Dialer::new(listeners, local.iter().map(|host| host.parse().unwrap()))
     }
 
-    // S2: the filter is applied after resolution, to each address, in whatever spelling it was asked for.
+    // S2: the filter checks each resolved address, however the host was spelled.
     #[tokio::test]
     async fn loopback_is_refused_unless_configured() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -402,7 +414,7 @@ mod tests {
             .await
             .unwrap();
         assert!(stream.nodelay().unwrap());
-        // Linux doubles what is asked for.
+        // Linux doubles the requested size.
         assert!(
             socket2::SockRef::from(&stream).recv_buffer_size().unwrap()
                 <= 2 * BLOB_RECEIVE_BYTES as usize
@@ -422,7 +434,7 @@ mod tests {
         );
     }
 
-    // S2: a name is worth no more than its addresses, whoever answers for it, and may have some of both kinds.
+    // S2: any name is judged by its addresses, and may have both allowed and refused ones.
     #[test]
     fn what_a_name_resolves_to_is_judged_address_by_address() {
         let dialer = dialer(&[], &["named.example.org"]);
@@ -508,7 +520,7 @@ mod tests {
                 .map(|port| SocketAddr::from(([192, 0, 2, 1], port)))
                 .collect::<Vec<_>>()
         };
-        // The port says how the address answers: 3 accepts, 7 refuses, the others are silent.
+        // The port selects the behaviour: 3 accepts, 7 refuses, and the others are silent.
         let connect = |address: SocketAddr| async move {
             match address.port() {
                 3 => Ok(address.port()),
@@ -522,7 +534,7 @@ mod tests {
             3
         );
         assert_eq!(begin.elapsed(), 2 * ATTEMPT_DELAY);
-        // Nobody waits for the delay after a refusal.
+        // A refusal starts the next attempt at once.
         let begin = tokio::time::Instant::now();
         let refused_first = vec![
             SocketAddr::from(([192, 0, 2, 1], 7)),
@@ -566,7 +578,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_port_is_down_and_not_refused() {
-        // Bound and not listening: the port refuses, and nobody else gets it meanwhile.
+        // A bound socket that is not listening refuses connections and reserves the port.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let port = socket.local_addr().unwrap().port();

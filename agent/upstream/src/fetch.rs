@@ -1,4 +1,4 @@
-//! A part of a blob from the registry, with every claim of the reply checked.
+//! Fetches a range of a blob from the registry and validates the response.
 
 use std::fmt;
 use std::ops::Range;
@@ -20,42 +20,43 @@ use super::redirect::Asked;
 use super::version::FileVersion;
 use super::{Upstream, UpstreamError};
 
-/// How long a registry may go without sending a byte of a body.
+/// How long a registry may stall in the middle of a body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The same for a source that makes a file while it sends it.
+/// How long a source may stall if it generates the file while sending it.
 const MAKING_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Bytes of a refusal's body that are passed on; a registry's error document has a few hundred.
+/// Maximum size of a refusal's body to pass on. A registry's error document has a few hundred
+/// bytes.
 const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 
-/// How long a refusal's body may take altogether. Its status and headers are what matters.
+/// Timeout for reading a refusal's body, which matters less than its status and headers.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a client asked for a blob and how: what is needed to ask again on its behalf.
+/// A client's blob request, with everything needed to repeat it on the client's behalf.
 #[derive(Clone)]
 pub struct BlobOrigin {
-    /// Absolute URL, as the client asked for it.
+    /// The absolute URL that the client requested.
     pub url: Uri,
     /// The client's own headers. They hold credentials.
     pub headers: HeaderMap,
-    /// The version that is wanted; none of what has a digest for its name, which never changes.
+    /// The required version, or `None` for content named by digest, which never changes.
     pub version: Option<FileVersion>,
-    /// Which part of what is there is meant; none is all of it.
+    /// The part of the file to fetch, or `None` for all of it.
     pub part: Option<FilePart>,
 }
 
 /// A part of a file that is pulled like a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FilePart {
-    /// Where it begins.
+    /// The part's offset in the file.
     pub start: u64,
     /// The length of the whole file.
     pub of: u64,
 }
 
 impl BlobOrigin {
-    /// Where and how a client's request asks, whose URL is absolute.
+    /// Copies the URL and headers of a client's request. The URL must be absolute.
     pub fn of(request: &Parts) -> Self {
         Self {
             url: request.uri.clone(),
@@ -68,7 +69,7 @@ impl BlobOrigin {
 
 impl fmt::Debug for BlobOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Neither the query nor a user name in front of the host: both may hold a secret.
+        // Omit the query and user info, which may contain secrets.
         let host = self.url.host().unwrap_or_default();
         f.debug_struct("BlobOrigin")
             .field("host", &host)
@@ -78,50 +79,53 @@ impl fmt::Debug for BlobOrigin {
     }
 }
 
-/// Why a registry did not deliver.
+/// The reason a fetch from a registry failed.
 #[derive(thiserror::Error)]
 pub enum OriginError {
-    /// It refused: the client's credentials or the blob are not what it wants. Not retried with the same credentials;
-    /// the answer is for the client.
+    /// The registry rejected the client's credentials or request. The response goes to the client,
+    /// and the same credentials are not retried.
     #[error("the registry answered {}", .answer.status())]
     Refused {
-        /// Its own answer, headers for one connection taken out, the body cut at 64 KiB.
+        /// The response, without hop-by-hop headers and with its body truncated to 64 KiB.
         answer: Box<Response<Bytes>>,
-        /// Whether the registry itself said so, as opposed to a host that it redirected to.
+        /// Whether the response came from the registry rather than a redirect target.
         by_registry: bool,
     },
-    /// It wants to be left alone for a while; nobody should ask with these credentials before.
+    /// The registry asked for a backoff. These credentials must not be used until it ends.
     #[error("the registry is busy for {retry_after:?}")]
     Busy {
-        /// How it said so: 429 or 503.
+        /// The status: 429 or 503.
         status: StatusCode,
-        /// For how long.
+        /// The remaining backoff.
         retry_after: Duration,
-        /// Its own answer, for a client that would rather have it than wait. None while a former one still holds.
+        /// The response, for a client that prefers it to waiting. `None` if an earlier backoff
+        /// stopped the request.
         answer: Option<Box<Response<Bytes>>>,
     },
-    /// Its reply contradicts itself or what was asked. The registry's fault; another try may help.
+    /// The response contradicts itself or the request. A retry may help.
     #[error("the registry's reply is wrong: {0}")]
     Broken(&'static str),
-    /// It says that the blob has another length than it, or a manifest, said before. Its own answer is what helps.
+    /// The blob's length differs from an earlier response or a manifest. The client needs the
+    /// registry's own response.
     #[error("the blob has another length than was said")]
     OtherLength,
-    /// The file is another than when it was first asked about. Its own answer is what helps.
+    /// The file has changed since it was first checked. The client needs the source's own response.
     #[error("the file has changed at its source")]
     Changed,
-    /// It leads from https to http, where nothing vouches for the bytes of a file that has no digest. The client may go there.
+    /// The source redirected from https to http, which is unsafe for a file without a digest. The
+    /// client may follow the redirect itself.
     #[error("it redirected from https to http")]
     Unprotected,
-    /// It does not serve the parts of the blob that are asked for, but none, others, or encoded ones.
+    /// The registry ignored the range, or sent a different or encoded one.
     #[error("the registry does not serve ranges")]
     NoRange,
-    /// It stopped sending. May be retried.
+    /// The registry stopped sending. May be retried.
     #[error("the registry sends nothing more")]
     Stalled,
-    /// It answered with a server error. May be retried.
+    /// The registry answered with a server error. May be retried.
     #[error("the registry answered {0}")]
     Failed(StatusCode),
-    /// There is no answer.
+    /// There was no response.
     #[error("the registry cannot be asked")]
     Unreachable(#[source] UpstreamError),
     /// The connection broke in the middle of a body. May be retried.
@@ -131,7 +135,7 @@ pub enum OriginError {
 
 impl fmt::Debug for OriginError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // As it is displayed: an answer's headers may set cookies.
+        // Print only the message, because a response's headers may set cookies.
         write!(f, "OriginError({self})")
     }
 }
@@ -154,8 +158,8 @@ impl From<UpstreamError> for OriginError {
 }
 
 impl OriginError {
-    /// Whether nothing helps but that the registry says it to the client itself: it has something else than before, or leads to
-    /// where the agent does not go and the client may.
+    /// Returns whether the client needs the registry's own response: the content has changed, or is
+    /// at a location that the agent refuses but the client may accept.
     pub fn is_for_client(&self) -> bool {
         match self {
             Self::OtherLength | Self::Changed | Self::Unprotected => true,
@@ -164,7 +168,7 @@ impl OriginError {
         }
     }
 
-    /// Whether the registry is down or out of reach.
+    /// Returns whether the registry is down or unreachable.
     pub fn is_down(&self) -> bool {
         match self {
             Self::Unreachable(error) => error.is_down(),
@@ -175,8 +179,8 @@ impl OriginError {
 }
 
 impl Upstream {
-    /// Gets `bytes` of a blob that is `length` bytes long. Waits for its turn where the registry is already asked for
-    /// much.
+    /// Fetches `bytes` of a blob that is `length` bytes long. Waits for a slot if the registry has
+    /// too many fetches in progress.
     pub async fn fetch(
         &self,
         origin: &BlobOrigin,
@@ -187,8 +191,8 @@ impl Upstream {
         self.fetch_in_turn(origin, bytes, length, permit).await
     }
 
-    /// The same for bytes that a reader waits for: other fetches, which may be held back on purpose, do not hold
-    /// this one back. There are as many of these as there are readers.
+    /// Fetches bytes that a reader is waiting for, without waiting for a slot: the other fetches
+    /// may be throttled on purpose. The number of readers bounds these fetches.
     pub async fn fetch_urgent(
         &self,
         origin: &BlobOrigin,
@@ -233,7 +237,8 @@ impl Upstream {
         ))
     }
 
-    /// Gets all of a file whose length is not known, in the version that `origin` names. Waits for its turn as [`Self::fetch`] does.
+    /// Fetches a whole file of unknown length, in the version that `origin` names. Waits for a slot
+    /// like [`Self::fetch`].
     pub async fn fetch_all(&self, origin: &BlobOrigin) -> Result<RangeBody, OriginError> {
         let permit = self.turn(origin).await?;
         let response = self
@@ -252,7 +257,7 @@ impl Upstream {
         Ok(self.body(response, length, MAKING_TIMEOUT, permit))
     }
 
-    /// The answer to a question, if it is a success and of the right version.
+    /// Returns the response if it is successful and has the required version.
     async fn success(
         &self,
         origin: &BlobOrigin,
@@ -292,7 +297,8 @@ impl Upstream {
 }
 
 impl Asked {
-    /// What an answer that is no success means: its own answer where it is for the client.
+    /// Converts an unsuccessful response into an error, keeping the response if the client needs
+    /// it.
     pub async fn refusal(self) -> OriginError {
         let status = self.response.status();
         if is_busy(status) {
@@ -305,7 +311,7 @@ impl Asked {
             };
         }
         match status {
-            // Only parts of what it said that it has are asked for.
+            // The agent requests only ranges within the length that the registry reported.
             StatusCode::RANGE_NOT_SATISFIABLE => OriginError::NoRange,
             status if status.is_client_error() => OriginError::Refused {
                 by_registry: self.by_registry,
@@ -317,11 +323,11 @@ impl Asked {
     }
 }
 
-/// A small answer as a whole, for the client.
+/// Buffers a small response for the client.
 async fn collected(response: Response<Incoming>) -> Response<Bytes> {
     let (mut head, mut body) = response.into_parts();
     strip_hop_by_hop(&mut head.headers);
-    // The body may be cut; whoever passes the answer on writes its length.
+    // The body may be truncated, so its length is set when it is passed on.
     head.headers.remove(CONTENT_LENGTH);
     let mut bytes = Vec::new();
     let whole = async {
@@ -336,12 +342,12 @@ async fn collected(response: Response<Incoming>) -> Response<Bytes> {
             }
         }
     };
-    // What came until then is passed on.
+    // After a timeout, pass on the bytes received so far.
     let _ = timeout(REFUSAL_TIMEOUT, whole).await;
     Response::from_parts(head, bytes.into())
 }
 
-/// Whether a success holds exactly what was asked for.
+/// Checks that a successful response contains exactly the requested range.
 fn check(
     response: &Response<Incoming>,
     bytes: &Range<u64>,
@@ -349,7 +355,7 @@ fn check(
 ) -> Result<(), OriginError> {
     let headers = response.headers();
     if is_encoded(headers) {
-        // Parts of something else than the blob.
+        // The range would refer to the encoded form, not to the blob.
         return Err(OriginError::NoRange);
     }
     let size = content_length(headers)?;
@@ -376,7 +382,7 @@ fn check(
     }
 }
 
-/// Whether a body is something else than the bytes of the file.
+/// Returns whether a body has a content encoding.
 pub fn is_encoded(headers: &HeaderMap) -> bool {
     headers
         .get_all(CONTENT_ENCODING)
@@ -384,7 +390,7 @@ pub fn is_encoded(headers: &HeaderMap) -> bool {
         .any(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"identity"))
 }
 
-/// Whether the end of a body is marked: chunked is the last coding (RFC 9112, 6.3).
+/// Returns whether a body has an explicit end, because its last coding is chunked (RFC 9112, 6.3).
 fn is_chunked(headers: &HeaderMap) -> bool {
     let last = headers
         .get_all(TRANSFER_ENCODING)
@@ -395,7 +401,7 @@ fn is_chunked(headers: &HeaderMap) -> bool {
     last.is_some_and(|coding| coding.trim().eq_ignore_ascii_case("chunked"))
 }
 
-/// The value of `Content-Length`; several different ones are refused.
+/// Parses `Content-Length`. Conflicting values are an error.
 pub fn content_length(headers: &HeaderMap) -> Result<Option<u64>, OriginError> {
     let mut values = headers.get_all(CONTENT_LENGTH).iter();
     let Some(first) = values.next() else {
@@ -410,7 +416,7 @@ pub fn content_length(headers: &HeaderMap) -> Result<Option<u64>, OriginError> {
         .ok_or(OriginError::Broken("its length is malformed"))
 }
 
-/// The bytes and the total of `Content-Range` (RFC 9110, 14.4). An unknown total is not good enough.
+/// Parses `Content-Range` into its range and total (RFC 9110, 14.4). An unknown total is rejected.
 pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, u64)> {
     let mut values = headers.get_all(CONTENT_RANGE).iter();
     let text = values.next()?.to_str().ok()?;
@@ -423,20 +429,20 @@ pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, u64)> {
     (first <= last && last < total).then(|| (first..last + 1, total))
 }
 
-/// Digits and nothing else: the standard parser takes a sign.
+/// Accepts only digits; the standard parser would also accept a sign.
 fn decimal(text: &str) -> Option<u64> {
     text.bytes()
         .all(|byte| byte.is_ascii_digit())
         .then(|| text.parse().ok())?
 }
 
-/// The body of a part of a blob. It is read only as fast as it is asked for; dropping it early closes the connection.
+/// The body of a range response. It is read on demand, and dropping it early closes the connection.
 pub struct RangeBody {
     body: Incoming,
     left: Bytes,
-    /// How many bytes are to come, where that is known.
+    /// The number of bytes remaining, if known.
     remaining: Option<u64>,
-    /// How long it may go without a byte.
+    /// The idle timeout.
     patience: Duration,
     counter: Counter<u64, std::sync::atomic::AtomicU64>,
     _permit: Option<OwnedSemaphorePermit>,
@@ -451,11 +457,11 @@ impl fmt::Debug for RangeBody {
 }
 
 impl RangeBody {
-    /// The next bytes, at most `buf_len`; none after exactly as many as were asked for. Cancel safe.
+    /// Returns up to `buf_len` bytes, or `None` after exactly the requested length. Cancel safe.
     ///
     /// # Errors
-    /// [`OriginError::Broken`] if there are fewer or more bytes than that, [`OriginError::Stalled`] after a while without
-    /// one, [`OriginError::Cut`] if the connection breaks.
+    /// [`OriginError::Broken`] if the body is too short or too long, [`OriginError::Stalled`] after
+    /// the idle timeout, and [`OriginError::Cut`] if the connection breaks.
     pub async fn read(&mut self, buf_len: usize) -> Result<Option<Bytes>, OriginError> {
         while self.left.is_empty() {
             match timeout(self.patience, self.body.frame()).await {
@@ -465,7 +471,7 @@ impl RangeBody {
                     return Ok(None);
                 }
                 Ok(None) => return Err(OriginError::Broken("it sent fewer bytes than it said")),
-                // Trailers say nothing about a blob.
+                // Trailers are irrelevant for a blob.
                 Ok(Some(Ok(frame))) => self.left = frame.into_data().unwrap_or_default(),
             }
             self.counter.inc_by(self.left.len() as u64);

@@ -1,4 +1,4 @@
-//! What of a message's headers goes on, what stays, and what may be printed.
+//! Decides which headers are forwarded, which are credentials, and which may be logged.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use http::header::{
     TRANSFER_ENCODING, UPGRADE, USER_AGENT, VIA,
 };
 
-/// Headers that speak of one connection (RFC 9110, 7.6.1), and those meant for a proxy, which the agent is.
+/// Hop-by-hop headers (RFC 9110, 7.6.1), including those addressed to the agent as a proxy.
 const HOP_BY_HOP: [HeaderName; 9] = [
     CONNECTION,
     PROXY_AUTHENTICATE,
@@ -23,8 +23,8 @@ const HOP_BY_HOP: [HeaderName; 9] = [
     HeaderName::from_static("proxy-connection"),
 ];
 
-/// What a client says about the part or the form it wants, or about a body: none of it holds for the agent's own
-/// request. The host is taken from the URL alone, so that it cannot name another than the one that was judged.
+/// Client headers about ranges, conditions, encoding or a body, which do not apply to the agent's
+/// own request. The host comes only from the URL, so it is always the one that was checked.
 const ABOUT_THE_REQUEST: [HeaderName; 11] = [
     ACCEPT_ENCODING,
     CONTENT_LENGTH,
@@ -39,8 +39,8 @@ const ABOUT_THE_REQUEST: [HeaderName; 11] = [
     RANGE,
 ];
 
-/// All that another host gets to see after a redirect. A list of what goes rather than of what stays, since registries
-/// know other credentials than `Authorization` and `Cookie`.
+/// The only headers sent to another host after a redirect. This is an allowlist, because registries
+/// accept credentials in more than `Authorization` and `Cookie`.
 const FOR_STRANGERS: [HeaderName; 6] = [
     ACCEPT,
     ACCEPT_LANGUAGE,
@@ -50,7 +50,7 @@ const FOR_STRANGERS: [HeaderName; 6] = [
     USER_AGENT,
 ];
 
-/// Headers that say nothing about who asks. Every other one counts as part of the asker's credentials.
+/// Headers that do not identify the client. Any other header counts as a credential.
 const ANONYMOUS: [HeaderName; 18] = [
     ACCEPT,
     ACCEPT_CHARSET,
@@ -72,7 +72,7 @@ const ANONYMOUS: [HeaderName; 18] = [
     HeaderName::from_static("x-request-id"),
 ];
 
-/// Parts of the names of headers that hold a credential, or say who asks.
+/// Substrings of header names that indicate credentials or an identity.
 const CREDENTIAL_WORDS: [&str; 12] = [
     "auth",
     "token",
@@ -88,7 +88,7 @@ const CREDENTIAL_WORDS: [&str; 12] = [
     "x-jfrog-art-api",
 ];
 
-/// Removes what belongs to one connection, headers named by `Connection` included.
+/// Removes hop-by-hop headers, including those named by `Connection`.
 pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     let named: Vec<HeaderName> = headers
         .get_all(CONNECTION)
@@ -102,19 +102,19 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// The headers of the agent's own request for a blob on behalf of a client who sent `client`.
+/// Returns the headers for the agent's own blob request on behalf of `client`.
 pub(super) fn for_blob(client: &HeaderMap) -> HeaderMap {
     let mut headers = client.clone();
     strip_hop_by_hop(&mut headers);
     for name in &ABOUT_THE_REQUEST {
         headers.remove(name);
     }
-    // Pieces are cut from the blob itself, not from a compressed form of it.
+    // Pieces are ranges of the blob itself, not of a compressed form.
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     headers
 }
 
-/// What of `headers` another host may see (S25).
+/// Returns the headers that another host may see (S25).
 pub(super) fn for_stranger(headers: &HeaderMap) -> HeaderMap {
     let mut kept: HeaderMap = FOR_STRANGERS
         .iter()
@@ -129,23 +129,23 @@ pub(super) fn for_stranger(headers: &HeaderMap) -> HeaderMap {
     kept
 }
 
-/// Who asks, as a hash over the credentials that a request carries. It never leaves this process and is not printed.
+/// A hash of a request's credentials. It never leaves this process and is never printed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Credential([u8; 32]);
 
 impl Credential {
-    /// Reads the credentials of a request: `Authorization`, `Cookie`, and every header not known to be harmless,
-    /// because there are registries that take keys in headers of their own.
+    /// Hashes `Authorization`, `Cookie` and every header not known to be harmless, because some
+    /// registries accept keys in custom headers.
     ///
-    /// For rights that are remembered.
+    /// Use this for cached authorizations.
     pub fn of(headers: &HeaderMap) -> Self {
         Self::over(headers, |_| true)
     }
 
-    /// The same of headers alone whose names speak of a credential. Clients number their requests in others, and no two would be
-    /// equal.
+    /// Hashes only the headers whose names suggest a credential. Clients put request IDs in other
+    /// headers, so no two requests would match otherwise.
     ///
-    /// For whatever the source is asked about each time.
+    /// Use this when every request is checked with the source.
     pub fn named(headers: &HeaderMap) -> Self {
         Self::over(headers, |name| {
             CREDENTIAL_WORDS
@@ -169,7 +169,7 @@ impl Credential {
         for name in names {
             for value in headers.get_all(name) {
                 for part in [name.as_str().as_bytes(), value.as_bytes()] {
-                    // Lengths in front, so that no two sets of headers run together to the same bytes.
+                    // Prefix lengths, so that different sets of headers never hash alike.
                     hasher.update(&(part.len() as u64).to_le_bytes());
                     hasher.update(part);
                 }
@@ -178,7 +178,7 @@ impl Credential {
         Self(*hasher.finalize().as_bytes())
     }
 
-    /// The same credential together with a part of the URL that may hold one.
+    /// Adds a URL's query, which may contain credentials.
     pub fn with_query(self, query: Option<&str>) -> Self {
         match query {
             Some(query) => Self(*blake3::keyed_hash(&self.0, query.as_bytes()).as_bytes()),
@@ -186,7 +186,7 @@ impl Credential {
         }
     }
 
-    /// The hash, to be hashed further.
+    /// Returns the hash, as input for other hashes.
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -198,7 +198,7 @@ impl fmt::Debug for Credential {
     }
 }
 
-/// Prints headers for a log: all names, and the values of those alone that cannot hold a secret (S17).
+/// Formats headers for a log, redacting every value that could be a secret (S17).
 pub struct Redacted<'a>(pub &'a HeaderMap);
 
 impl fmt::Debug for Redacted<'_> {

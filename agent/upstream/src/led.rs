@@ -1,5 +1,5 @@
-//! Where sources have redirected to, so that a file that is read in many parts costs its source one request and not one for each
-//! part. Hubs of models count them.
+//! Caches redirect targets, so that a file read in many parts costs its source only one request.
+//! Model hubs count requests.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -13,16 +13,18 @@ use super::fetch::BlobOrigin;
 use super::headers::Credential;
 use super::target::Target;
 
-/// How long a place is asked without the source. Signed URLs hold longer; one that does not is refused, and the source asked again.
+/// How long a target is reused. Signed URLs usually last longer; if one is refused, the source is
+/// asked again.
 const TIME: Duration = Duration::from_secs(600);
 
-/// Files whose places are known at a time.
+/// Maximum number of cached targets.
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// Who asked for what, and whether a digest will say that the bytes are right: without one they do not come by every way.
+/// The URL, the client's credentials, and whether a digest protects the bytes. Without a digest,
+/// fewer redirects are allowed.
 type Question = (String, Credential, bool);
 
-/// The places that other hosts have files at.
+/// The cached redirect targets.
 pub(super) struct Led(Mutex<LruCache<Question, (Target, Instant)>>);
 
 impl Led {
@@ -30,7 +32,7 @@ impl Led {
         Self(Mutex::new(LruCache::new(FILES_MAX)))
     }
 
-    /// Where this client was led for this URL.
+    /// Returns the target that this client was recently redirected to for this URL.
     pub(super) fn place(&self, origin: &BlobOrigin) -> Option<Target> {
         let mut places = lock(&self.0);
         let (place, since) = places.get(&question(origin))?;

@@ -1,11 +1,11 @@
-//! Registries: passing a client's request on, and getting pieces of a blob on the client's behalf.
+//! The registry client: forwards clients' requests, and fetches pieces of blobs on their behalf.
 //!
-//! The agent has no credentials of its own, unless the operator gives it a `login`. It asks the URL that its client asked, with the headers that the client
-//! sent; what answers that with a redirect is followed (for blobs only), without the credentials as soon as it leads to
-//! another origin. Nothing here looks into a blob: whether the bytes are right is found out in the store.
+//! The agent has no credentials of its own unless the operator configures a `login`. It requests
+//! the client's URL with the client's headers. It follows redirects only for blobs, and drops the
+//! credentials once a redirect leaves the origin. The store, not this crate, verifies the bytes.
 //!
-//! Reading order: `target` (where a request goes), `headers` (what goes there), `pool` (over which connection),
-//! `redirect` and `led` (where the bytes are), `fetch` (pieces), `limit` (how much at a time).
+//! Reading order: `target` (URLs), `headers`, `pool` (connections), `redirect` and `led`
+//! (redirects), `fetch` (ranges), `limit` (concurrency and backoff).
 
 pub mod dial;
 pub mod token;
@@ -59,84 +59,86 @@ use login::Login;
 use pool::{Key, Pool, Purpose};
 use target::Target;
 
-/// How long a registry may take to answer a HEAD, or a GET of anything but a blob: almost 30 s to connect ([`crate::dial`]), and the
-/// 30 s that containerd waits for an answer.
+/// Timeout for a HEAD, or a GET of anything but a blob. It covers almost 30 s to connect
+/// ([`crate::dial`]), plus the 30 s that containerd waits for a response.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a registry may take to answer any other request after its body last moved. Committing a large upload to an object
-/// store takes minutes.
+/// Timeout for any other request, counted from its body's last activity. Committing a large upload
+/// to an object store takes minutes.
 const UPLOAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How one registry is talked to.
+/// The connection settings for one registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegistryPolicy {
-    /// Over plain HTTP, even where a URL says https.
+    /// Use plain HTTP, even for https URLs.
     pub insecure_http: bool,
-    /// Certificates that are trusted for this registry, beside the host's own roots.
+    /// Certificates trusted for this registry in addition to the system roots.
     pub authorities: Vec<CertificateDer<'static>>,
 }
 
-/// What the registry side is built from.
+/// The registry client's settings.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// Policies by the registries that they are for.
+    /// The policy for each registry.
     pub policies: BTreeMap<HostPattern, RegistryPolicy>,
-    /// Where this agent listens, which it never connects to.
+    /// This agent's own addresses, which it never connects to.
     pub listeners: Vec<SocketAddr>,
-    /// Hosts that may be on loopback or link-local addresses because somebody configured them by name; the hosts of
-    /// `policies` are such hosts too.
+    /// Configured hosts, which may have loopback or link-local addresses. The hosts in `policies`
+    /// are included automatically.
     pub local_hosts: BTreeSet<HostPattern>,
 }
 
-/// Why there is no answer from upstream.
+/// The reason an upstream request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum UpstreamError {
-    /// There can be no TLS. See [`SetupError`]; nothing started.
+    /// TLS could not be set up; see [`SetupError`].
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// The URL is not one to ask. The asker's mistake; never retried; nothing was sent.
+    /// The URL is not allowed. Nothing was sent, and a retry will not help.
     #[error(transparent)]
     Target(#[from] TargetError),
-    /// There is no connection. See [`DialError`]; nothing was sent.
+    /// No connection could be opened; see [`DialError`]. Nothing was sent.
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// The connection broke, or what came is not HTTP. May be retried; the request may have had its effect.
+    /// The connection broke, or the response is not HTTP. May be retried, but the request may have
+    /// taken effect.
     #[error("the exchange with {host} failed")]
     Exchange {
-        /// With whom.
+        /// The upstream host.
         host: String,
-        /// What the HTTP client says.
+        /// The HTTP client's error.
         #[source]
         source: hyper_util::client::legacy::Error,
     },
-    /// It has asked to be left alone, and was. May be retried after that time; nothing was sent.
+    /// The host asked for a backoff, so nothing was sent. May be retried afterwards.
     #[error("{host} wants to be left alone for {retry_after:?}")]
     Busy {
-        /// Who.
+        /// The upstream host.
         host: String,
-        /// How it said so: 429 or 503.
+        /// The status that the host sent: 429 or 503.
         status: StatusCode,
-        /// For how long.
+        /// The remaining backoff.
         retry_after: Duration,
     },
-    /// The agent's own credentials are of no use. The operator's mistake; the registry gave nothing.
+    /// The agent's own credentials are unusable. The operator must fix them.
     #[error("the agent cannot log in at {host} with the credentials in credentials_file: {reason}")]
     Login {
-        /// Where.
+        /// The registry's host.
         host: String,
-        /// Why not.
+        /// The reason the login failed.
         reason: String,
     },
-    /// No answer came in time. May be retried; the request may have had its effect.
+    /// No response arrived in time. May be retried, but the request may have taken effect.
     #[error("{host} did not answer in time")]
     TimedOut {
-        /// Who.
+        /// The upstream host.
         host: String,
     },
 }
 
 impl UpstreamError {
-    /// Whether the registry is down or out of reach, as opposed to a request that this agent would not make.
+    /// Returns whether the registry is down or unreachable, as opposed to the agent refusing the
+    /// request.
     pub fn is_down(&self) -> bool {
         match self {
             Self::Setup(_) | Self::Target(_) | Self::Login { .. } => false,
@@ -145,7 +147,7 @@ impl UpstreamError {
         }
     }
 
-    /// Whether the dial filter or the URL rules declined: the asker's fault.
+    /// Returns whether the dial filter or the URL rules refused the request.
     pub fn is_refused(&self) -> bool {
         match self {
             Self::Target(_) => true,
@@ -159,7 +161,7 @@ impl UpstreamError {
     }
 }
 
-/// The agent's side towards registries. One per agent; shared.
+/// The registry client. An agent has one shared instance.
 pub struct Upstream {
     egress: Arc<Egress>,
     insecure: Vec<HostPattern>,
@@ -171,13 +173,14 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    /// Builds it. Reads the host's own roots, so it blocks for a moment; and the environment, for a proxy.
+    /// Creates a client with the proxies from the environment. Blocks briefly to load the system
+    /// roots.
     pub fn new(settings: Settings, metrics: Arc<Metrics>) -> Result<Self, UpstreamError> {
         let proxies = Proxies::from_environment(&settings.listeners);
         Self::through(proxies, settings, metrics)
     }
 
-    /// The same with proxies from elsewhere.
+    /// Creates a client with the given proxies.
     pub fn through(
         proxies: Proxies,
         settings: Settings,
@@ -193,7 +196,7 @@ impl Upstream {
         Ok(Self::with_tls(proxies, settings, tls, metrics))
     }
 
-    /// One that trusts whom `tls` trusts, whatever the settings say of CAs.
+    /// Creates a client with the given TLS configuration, ignoring the CAs in `settings`.
     pub fn with_tls(
         proxies: Proxies,
         settings: Settings,
@@ -229,14 +232,15 @@ impl Upstream {
         }
     }
 
-    /// Reads everything below `via` with the credentials in `file`, whoever the client is.
+    /// Uses the credentials in `file` for all reads under `via`, regardless of the client.
     pub fn add_login(&mut self, via: &Uri, file: PathBuf) -> Result<(), UpstreamError> {
         self.logins.push(Login::new(self.target(via)?, file));
         Ok(())
     }
 
-    /// Passes one request on to where its absolute URI says, streaming both bodies. Headers that belong to one
-    /// connection are taken out on both ways, the host is the URI's, all else stays as it is. Redirects are answers.
+    /// Forwards a request to its absolute URI, streaming both bodies. Hop-by-hop headers are
+    /// removed in both directions, and `Host` comes from the URI. Nothing else changes, and
+    /// redirects are not followed.
     pub async fn send(
         &self,
         request: Request<ProxyBody>,
@@ -261,13 +265,13 @@ impl Upstream {
         Ok(self.egress.open(host, port, None).await?)
     }
 
-    /// `scheme://host:port` that `url` is really asked at, one spelling per registry.
+    /// Returns the canonical `scheme://host:port` that a request for `url` actually goes to.
     pub fn origin_of(&self, url: &Uri) -> Result<String, UpstreamError> {
         Ok(self.target(url)?.origin())
     }
 
-    /// Waits for a turn to ask a registry something small. The turn ends when what is returned is dropped; none only if
-    /// the agent is ending.
+    /// Waits for a slot for a small request to a registry. Dropping the permit frees the slot.
+    /// Returns `None` only if the agent is shutting down.
     pub async fn question(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
         self.limits.question(registry).await
     }
@@ -276,7 +280,8 @@ impl Upstream {
         Target::new(url, &self.insecure)
     }
 
-    /// A request without a body, with the agent's own credentials where it has some. The login with the longest path counts.
+    /// Sends a bodiless request, with the agent's own credentials if a login covers it. The login
+    /// with the longest path wins.
     async fn ask(
         &self,
         purpose: Purpose,
@@ -296,9 +301,11 @@ impl Upstream {
         }
     }
 
-    /// A request without a body. None is made to who wants to be left alone. It is made once more if the connection was closed before
-    /// an answer began, or led nowhere any more: a registry may close an idle connection at the very moment that it is used again, and a
-    /// firewall may forget it.
+    /// Sends a bodiless request, unless the host's backoff is still running.
+    ///
+    /// The request is retried once if the connection closes or dies before the response begins. A
+    /// registry may close an idle connection just as it is reused, and a firewall may drop its
+    /// state.
     async fn ask_as_given(
         &self,
         purpose: Purpose,
@@ -348,8 +355,8 @@ impl Upstream {
         *request.uri_mut() = target.uri.clone();
         *request.version_mut() = http::Version::HTTP_11;
         *request.headers_mut() = headers;
-        // The client library writes the URI's host; a header that named another would reach another virtual host than
-        // the one that was judged and that an authorization was noted for.
+        // The client library sets `Host` from the URI. Another value would reach a different
+        // virtual host from the one that was checked and authorized.
         request.headers_mut().remove(HOST);
         if !target.https
             && let Some(credentials) = self.egress.credentials(&target.host, target.port)
@@ -383,11 +390,11 @@ impl Upstream {
     }
 }
 
-/// How long the answer to a question may take. None for what changes something at the registry, which may take its time even
-/// without a body: the end of an upload does.
+/// Returns the response timeout, or `None` for a request that modifies the registry. Those can be
+/// slow even without a body, as when an upload is committed.
 fn patience(purpose: Purpose, method: &Method, target: &Target) -> Option<Duration> {
     match *method {
-        // One that stands for another, Nexus for example, says nothing before it has the whole layer.
+        // A pull-through cache such as Nexus sends nothing until it has the whole layer.
         Method::GET if purpose == Purpose::Blob || target.uri.path().contains("/blobs/") => {
             Some(times::WORK_MAX)
         }
@@ -396,7 +403,7 @@ fn patience(purpose: Purpose, method: &Method, target: &Target) -> Option<Durati
     }
 }
 
-/// Ends when a body has not moved for [`UPLOAD_RESPONSE_TIMEOUT`].
+/// Completes once a body has been idle for [`UPLOAD_RESPONSE_TIMEOUT`].
 async fn quiet(moved: tokio::sync::watch::Receiver<Instant>) {
     loop {
         let deadline = *moved.borrow() + UPLOAD_RESPONSE_TIMEOUT;
@@ -407,7 +414,7 @@ async fn quiet(moved: tokio::sync::watch::Receiver<Instant>) {
     }
 }
 
-/// What the HTTP client's error means: mostly the dialer's own.
+/// Converts the HTTP client's error, which usually wraps a dial error.
 fn failed(host: &str, error: hyper_util::client::legacy::Error) -> UpstreamError {
     match cause::<DialError>(&error) {
         Some(dial) => UpstreamError::Dial(dial.clone()),
@@ -418,7 +425,7 @@ fn failed(host: &str, error: hyper_util::client::legacy::Error) -> UpstreamError
     }
 }
 
-/// Whether the connection ended, or was found to lead nowhere, before any of the answer came.
+/// Returns whether the connection closed or timed out before the response began.
 fn was_closed(error: &hyper_util::client::legacy::Error) -> bool {
     cause::<hyper::Error>(error)
         .is_some_and(|http| http.is_incomplete_message() || http.is_canceled())
@@ -426,7 +433,7 @@ fn was_closed(error: &hyper_util::client::legacy::Error) -> bool {
             .is_some_and(|error| error.kind() == std::io::ErrorKind::TimedOut)
 }
 
-/// The first error of this type behind another one.
+/// Returns the first cause of `error` that has this type.
 fn cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
     std::iter::successors(error.source(), |&error| error.source())
         .find_map(|error| error.downcast_ref())

@@ -1,4 +1,4 @@
-//! How much a registry is asked for at a time, and how long it is left alone when it says so.
+//! Per-registry concurrency limits and backoff.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -15,20 +15,20 @@ use tokio::time::Instant;
 
 use super::headers::Credential;
 
-/// Fetches that one registry serves this agent at a time; more wait. A cold pull of ten layers has about as many, and
-/// each holds a connection and its buffers.
+/// Maximum number of concurrent fetches per registry; further ones wait. A cold pull of ten layers
+/// needs about as many, and each holds a connection and its buffers.
 pub const FETCHES_MAX: usize = 16;
 
-/// Questions (HEAD) to one registry at a time; more wait. They are small, but a scan of an image list must not take a
-/// registry down.
+/// Maximum number of concurrent HEAD requests per registry; further ones wait. They are small, but
+/// scanning a list of images must not overload a registry.
 const QUESTIONS_MAX: usize = 32;
 
-/// Registries that are kept account of. Beyond it the least recently asked one is forgotten, and may be asked for twice
-/// the bound while its old requests end.
+/// The number of registries tracked. The least recently used is evicted, and may then see twice the
+/// limit until its old requests end.
 const REGISTRIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
-/// Pauses that are remembered, one per host and credential. Beyond it the oldest is forgotten, which costs one
-/// request.
+/// The number of backoffs stored, one per host and credential. The oldest is evicted, which costs
+/// one request.
 const PAUSES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 struct Gate {
@@ -41,10 +41,10 @@ pub(super) struct Limits {
     pauses: Mutex<LruCache<(String, Option<Credential>), Pause>>,
 }
 
-/// That a host wants to be left alone.
+/// A backoff that a host has requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pause {
-    /// How it said so.
+    /// The status that the host sent.
     pub(super) status: StatusCode,
     pub(super) until: Instant,
 }
@@ -57,10 +57,10 @@ impl Limits {
         }
     }
 
-    /// Waits for a fetch's turn. The turn ends when the permit is dropped.
+    /// Waits for a fetch slot. Dropping the permit frees it.
     pub(super) async fn fetch(&self, registry: &str) -> Option<OwnedSemaphorePermit> {
         let gate = self.gate(registry, |gate| gate.fetches.clone());
-        // A semaphore that is never closed always gives.
+        // The semaphore is never closed, so this cannot fail.
         gate.acquire_owned().await.ok()
     }
 
@@ -77,8 +77,8 @@ impl Limits {
         }))
     }
 
-    /// Notes whether an answer asks to be left alone for a while: by all where the host is overloaded (503), by this credential where
-    /// that has asked too much (429). Who names no time may be asked again.
+    /// Records any backoff that a response requests. A 503 applies to all clients, and a 429 only
+    /// to these credentials. Without `Retry-After` there is no backoff.
     pub(super) fn heed(&self, host: &str, credential: Credential, answer: &Response<Incoming>) {
         let (status, headers) = (answer.status(), answer.headers());
         if is_busy(status) && headers.contains_key(RETRY_AFTER) {
@@ -92,7 +92,7 @@ impl Limits {
         lock(&self.pauses).put((host.to_owned(), whose), pause);
     }
 
-    /// Whether a host still wants to be left alone by this credential.
+    /// Returns the host's active backoff for these credentials, if any.
     pub(super) fn paused(&self, host: &str, credential: Credential) -> Option<Pause> {
         let mut pauses = lock(&self.pauses);
         [None, Some(credential)].into_iter().find_map(|whose| {
@@ -107,7 +107,7 @@ impl Limits {
     }
 }
 
-/// Whether a status asks to be left alone for a while.
+/// Returns whether a status asks for a backoff.
 pub(super) fn is_busy(status: StatusCode) -> bool {
     matches!(
         status,
@@ -115,7 +115,7 @@ pub(super) fn is_busy(status: StatusCode) -> bool {
     )
 }
 
-/// What a busy registry asks for in `Retry-After`, seconds or a date (RFC 9110, 10.2.3), within bounds.
+/// Parses `Retry-After` as seconds or a date (RFC 9110, 10.2.3), and caps the result.
 pub(super) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
     let Some(text) = headers
         .get(RETRY_AFTER)
@@ -126,11 +126,11 @@ pub(super) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
     let text = text.trim();
     let pause = match (text.parse(), httpdate::parse_http_date(text)) {
         (Ok(seconds), _) => Duration::from_secs(seconds),
-        // A date that has passed means: now.
+        // A date in the past means now.
         (_, Ok(date)) => date.duration_since(now).unwrap_or_default(),
         _ => times::PAUSE,
     };
-    // Registries have asked for hours. A client must get their answer before that.
+    // Registries may ask for hours, but a client must get a response sooner.
     pause.min(times::PAUSE_MAX)
 }
 

@@ -1,6 +1,6 @@
-//! The agent's own login at a registry that stands behind `via` (`credentials_file`).
+//! The agent's own login at a registry named by `via` (`credentials_file`).
 //!
-//! The login replaces the client's `Authorization`, for reading below the path of `via` and for nothing else.
+//! The login replaces the client's `Authorization`, but only for reads under the path of `via`.
 
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
@@ -23,13 +23,14 @@ use super::pool::Purpose;
 use super::target::Target;
 use super::{QUESTION_TIMEOUT, Upstream, UpstreamError, token};
 
-/// Bytes that are read of a file of credentials, or of a token server's answer.
+/// Maximum size of a credentials file or a token server's response.
 pub const CREDENTIALS_BYTES_MAX: u64 = 1 << 20;
 
-/// Repositories whose token is remembered; the one that was used longest ago logs in again.
+/// The number of repositories with a cached token. The least recently used is evicted and logs in
+/// again.
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// A login.
+/// The login for one `via` URL.
 pub(super) struct Login {
     via: Target,
     /// The file is read for each login, so a changed password needs no restart.
@@ -47,7 +48,7 @@ impl Login {
         }
     }
 
-    /// The repository that a request is for, if the login covers it. The root of the API has an empty one.
+    /// Returns the request's repository if the login covers it. The API root has an empty name.
     pub(super) fn repository<'a>(&self, target: &'a Target) -> Option<&'a str> {
         if target.origin() != self.via.origin() {
             return None;
@@ -57,7 +58,7 @@ impl Login {
         if path.ends_with("/v2/") && folder.starts_with(path) {
             return Some("");
         }
-        // The registry may resolve dots and escapes to a path outside the folder.
+        // The registry may resolve dots and escapes to a path outside the prefix.
         let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);
         let is_plain =
             |segment: &str| !segment.trim_matches('.').is_empty() && segment.bytes().all(is_letter);
@@ -72,7 +73,7 @@ impl Login {
 }
 
 impl Upstream {
-    /// Asks with the login's credentials, and logs in anew if the registry wants that.
+    /// Sends a request with the login's credentials, logging in again on a challenge.
     pub(super) async fn ask_logged_in(
         &self,
         (login, repository): (&Login, &str),
@@ -98,7 +99,8 @@ impl Upstream {
         let authorization = self.log_in(login, challenge.unwrap_or_default()).await?;
         headers.insert(AUTHORIZATION, authorization.clone());
         let answer = self.ask_as_given(purpose, target, method, &headers).await?;
-        // With the challenge, the client would send its own password to this registry's token server.
+        // Do not pass the challenge on: the client would send its own password to this registry's
+        // token server.
         if answer.status() == StatusCode::UNAUTHORIZED {
             lock(&login.accepted).pop(repository);
             return Err(failure(
@@ -110,7 +112,7 @@ impl Upstream {
         Ok(answer)
     }
 
-    /// The `Authorization` that answers a challenge.
+    /// Returns the `Authorization` that answers a challenge.
     async fn log_in(&self, login: &Login, challenge: &str) -> Result<HeaderValue, UpstreamError> {
         let text = read(&login.file)
             .await
@@ -175,10 +177,11 @@ async fn read(file: &Path) -> std::io::Result<String> {
     Ok(text)
 }
 
-/// The `Authorization` for `registry` in a file of credentials: one line of `USER:PASSWORD`, or docker's `config.json`.
+/// Returns the `Authorization` for `registry` from a credentials file, which is either one line of
+/// `USER:PASSWORD` or Docker's `config.json`.
 ///
 /// # Errors
-/// If the text has none. The error quotes nothing of it.
+/// If the text has no matching credentials. The error never quotes the text.
 pub fn basic_credentials(text: &str, registry: &Uri) -> Result<HeaderValue, &'static str> {
     let text = text.trim_start_matches('\u{feff}').trim();
     let encoded = if text.starts_with('{') {

@@ -1,7 +1,7 @@
-//! HTTP clients with their idle connections, one per credential.
+//! Connection pools, one per credential.
 //!
-//! A connection that carried one client's credentials is never used for another's (S29), whatever a registry or a
-//! proxy in front of it remembers about a connection.
+//! A connection that carried one client's credentials is never reused for another's (S29), because
+//! a registry or its proxy may tie state to the connection.
 
 use std::future::Future;
 use std::num::NonZeroUsize;
@@ -26,18 +26,19 @@ use crate::dial::link::Link;
 use crate::dial::tls::PrivateCa;
 use crate::dial::{BLOB_RECEIVE_BYTES, DialError};
 
-/// How long a registry's host may acknowledge nothing while an answer passes through: the client loses it then, so a switch that fails
-/// over has time for it. What the agent fetches for the swarm it goes on with elsewhere.
+/// How long a registry may acknowledge nothing during a forwarded response. The client loses the
+/// response after that, so this allows for a switch failover. Fetches for the swarm can resume
+/// elsewhere and give up sooner.
 const UNHEARD_MAX: Duration = Duration::from_secs(30);
 
-/// Credentials whose connections are kept. Beyond it the least recently used one's idle connections are closed.
+/// Maximum number of pools. The least recently used is evicted, which closes its idle connections.
 const CLIENTS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
 
 /// Idle connections kept per credential and host: as many as a pull of a few layers uses at a time.
 const IDLE_MAX: usize = 8;
 
-/// How long a connection is kept idle: the pause between the runs of a pull. Registries close theirs after 60 s or
-/// more, so that the agent is the one who closes.
+/// Idle timeout of a pooled connection. It covers the pause between the runs of a pull. Registries
+/// wait 60 s or more, so the agent closes first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Read buffer per connection, which also bounds a response's head (S26). Registries send heads of 1 to 4 KiB.
@@ -48,25 +49,26 @@ const HEADERS_MAX: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
-    /// A client's own request, passed on.
+    /// A forwarded client request.
     Pass,
-    /// The same with a body. The kernel counts a registry that is there and reads nothing for a while, as one that writes to an object store
-    /// does, among those that acknowledge nothing.
+    /// A forwarded request with a body. It has no TCP timeout, because the kernel would treat a
+    /// registry that pauses reading, as when it writes to an object store, as dead.
     Upload,
     /// Pieces of a blob, read as fast as the swarm takes them.
     Blob,
 }
 
-/// What connections are kept apart by.
+/// The key that separates pools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) credential: Credential,
     pub(super) purpose: Purpose,
-    /// The CA of the registry that redirected here. Whom it has convinced is not known to others.
+    /// The CA of the registry that redirected here. Connections verified with it are not shared
+    /// with other registries.
     pub(super) ca: Option<PrivateCa>,
 }
 
-/// All clients. Dropping it ends every connection.
+/// All pools. Dropping this closes every connection.
 pub(super) struct Pool {
     egress: Arc<Egress>,
     clients: Mutex<LruCache<Key, Client<Connector, ProxyBody>>>,
@@ -82,7 +84,7 @@ impl Pool {
         }
     }
 
-    /// The client whose connections are kept apart by `key`.
+    /// Returns the HTTP client for `key`.
     pub(super) fn client(&self, key: Key) -> Client<Connector, ProxyBody> {
         let build = || {
             Client::builder(Owned(Arc::downgrade(&self.connections)))
@@ -112,7 +114,7 @@ where
     F::Output: Send,
 {
     fn execute(&self, connection: F) {
-        // Without the pool the connection is dropped, and with it the request that wanted it.
+        // If the pool is gone, drop the connection and fail its request.
         let Some(connections) = self.0.upgrade() else {
             return;
         };
@@ -154,7 +156,7 @@ impl tower_service::Service<Uri> for Connector {
             };
             let link = egress.connect(&uri, receive_bytes, ca).await?;
             if let Some(Err(error)) = unheard_max.map(|max| link.end_when_unheard(max)) {
-                // The answer's own deadline is left.
+                // The response's own timeout still applies.
                 tracing::debug!(%error, "a registry that is cut off will be noticed late");
             }
             Ok(TokioIo::new(link))

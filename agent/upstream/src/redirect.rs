@@ -1,4 +1,4 @@
-//! Asking for a blob, along the redirects that registries answer with.
+//! Requests blobs, following the registry's redirects.
 
 use std::ops::Range;
 
@@ -12,19 +12,19 @@ use super::pool::Purpose;
 use super::target::Target;
 use super::{Upstream, headers, target};
 
-/// Hops that are followed (S25). Registries use one, those behind a global load balancer two.
+/// Maximum number of redirects (S25). Registries use one, or two behind a global load balancer.
 const REDIRECTS_MAX: usize = 5;
 
-/// An answer to a question about a blob, and who gave it.
+/// The response to a blob request, and its origin.
 pub struct Asked {
-    /// The answer. Its body has not been read.
+    /// The response. Its body has not been read.
     pub response: Response<Incoming>,
-    /// Whether it came from the registry's own origin, as opposed to one that it redirected to.
+    /// Whether it came from the registry's own origin rather than a redirect target.
     pub by_registry: bool,
 }
 
 impl Asked {
-    /// The length of the whole blob, if the answer names one that can be relied on.
+    /// Returns the length of the whole blob, if the response states it reliably.
     pub fn blob_length(&self) -> Option<u64> {
         let headers = self.response.headers();
         match self.response.status() {
@@ -36,8 +36,8 @@ impl Asked {
 }
 
 impl Upstream {
-    /// Asks for a part of a blob as [`Self::follow`] does, and once more if the host that the registry redirected to refuses: a
-    /// signed URL expires, and the registry gives a fresh one.
+    /// Requests a range like [`Self::follow`], and retries once if the redirect target refuses. A
+    /// signed URL may have expired, and the registry then issues a fresh one.
     pub async fn part(
         &self,
         origin: &BlobOrigin,
@@ -51,7 +51,8 @@ impl Upstream {
         self.led_part(origin, range).await
     }
 
-    /// The same from where the registry has led this client lately, if it has. So it says nothing about the client's rights.
+    /// Requests a range from the client's cached redirect target, if there is one. A success
+    /// therefore does not authorize the client.
     pub(super) async fn part_in_place(
         &self,
         origin: &BlobOrigin,
@@ -88,7 +89,7 @@ impl Upstream {
         }
     }
 
-    /// Asks the registry for a part, and notes where it has led.
+    /// Requests a range from the registry and caches the redirect target.
     async fn led_part(
         &self,
         origin: &BlobOrigin,
@@ -111,12 +112,15 @@ impl Upstream {
         Ok(asked)
     }
 
-    /// Asks for a blob, or a part of it, with the client's own headers, and follows redirects, as clients do also to storage
-    /// without TLS: the digest says whether the bytes are right. That does not go for a file without one. Every hop passes the dial
-    /// filter. What the client sent goes to the registry's origin alone; once a hop left it, nothing gets it back.
+    /// Requests a blob or a range of it with the client's headers, following redirects.
+    ///
+    /// Like other clients, this follows a redirect to plain HTTP, but only if a digest protects the
+    /// bytes. Every hop passes the dial filter. The client's headers go only to the registry's
+    /// origin, and are not restored if a redirect leads back there.
     ///
     /// # Errors
-    /// [`OriginError::Unreachable`] or [`OriginError::Broken`]; any status is an answer, not an error.
+    /// [`OriginError::Unreachable`] or [`OriginError::Broken`]. An error status is returned as a
+    /// response.
     pub async fn follow(
         &self,
         method: &Method,
@@ -137,7 +141,8 @@ impl Upstream {
             .0)
     }
 
-    /// Asks for any file as [`Self::follow`] does for one without a digest, with exactly these headers.
+    /// Requests any file with exactly these headers. Redirects are handled as in [`Self::follow`]
+    /// for a file without a digest.
     pub async fn get(
         &self,
         method: &Method,
@@ -160,7 +165,8 @@ impl Upstream {
         })
     }
 
-    /// Returns the answer, and whose it is. `has_digest`: it will be seen whether the bytes are right, by whichever way they come.
+    /// Follows redirects, and returns the final response and its target. `has_digest` means that
+    /// the bytes will be verified, whatever their route.
     async fn chase(
         &self,
         purpose: Purpose,
@@ -172,7 +178,7 @@ impl Upstream {
         }: Start,
         mut headers: HeaderMap,
     ) -> Result<(Asked, Target), OriginError> {
-        // Who runs a registry with a private CA has its storage behind the same.
+        // A registry with a private CA usually uses it for its storage too.
         let ca = target
             .ca
             .or_else(|| self.egress.private_ca(&target.host, target.port));
@@ -213,14 +219,14 @@ impl Upstream {
     }
 }
 
-/// Where a question goes first.
+/// The first hop of a request.
 struct Start {
     target: Target,
-    /// Whether that is the registry itself.
+    /// Whether the target is the registry itself.
     by_registry: bool,
 }
 
-/// Whether an answer is a success, and of the version that is wanted.
+/// Returns whether a response is successful and has the required version.
 fn is_of_version(origin: &BlobOrigin, asked: &Asked) -> bool {
     let headers = asked.response.headers();
     asked.response.status().is_success()

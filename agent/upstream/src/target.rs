@@ -1,4 +1,4 @@
-//! Where a request really goes: the URL that was asked for, read once, with the registry's policy applied.
+//! The actual destination of a request: its URL, parsed once, with the registry's policy applied.
 
 use darter_common::host::HostPattern;
 use http::Uri;
@@ -7,10 +7,10 @@ use http::uri::{PathAndQuery, Scheme};
 use crate::dial::tls::PrivateCa;
 use crate::dial::{authority, canonical};
 
-/// Longest URL that is followed. S3 and its kin sign URLs of about 2 KiB.
+/// Maximum length of a redirect URL. Signed URLs of S3 and similar stores take about 2 KiB.
 const URL_BYTES_MAX: usize = 16 * 1024;
 
-/// Why a URL is not asked. The fault of whoever named it; never retried; nothing was sent.
+/// An unusable URL. Nothing was sent, and a retry will not help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
     /// It is not absolute.
@@ -27,22 +27,22 @@ pub enum TargetError {
     Malformed,
 }
 
-/// One place to send a request to.
+/// The destination of one request.
 #[derive(Clone)]
 pub(super) struct Target {
-    /// Absolute, with the scheme and port that are really used.
+    /// The absolute URL, with the scheme and port that are actually used.
     pub(super) uri: Uri,
     pub(super) host: String,
     pub(super) port: u16,
     pub(super) https: bool,
-    /// Configured to be talked to without TLS.
+    /// Whether the host is configured for plain HTTP.
     pub(super) insecure: bool,
-    /// The CA of the registry that redirected here, which counts here as well.
+    /// The CA of the registry that redirected here, which is trusted for this host too.
     pub(super) ca: Option<PrivateCa>,
 }
 
 impl Target {
-    /// Reads `url`; `insecure` are the registries that are talked to over plain HTTP, whatever the URL says.
+    /// Parses `url`. The registries in `insecure` use plain HTTP regardless of the URL's scheme.
     pub(super) fn new(url: &Uri, insecure: &[HostPattern]) -> Result<Self, TargetError> {
         let authority = url.authority().ok_or(TargetError::NoHost)?;
         if authority.as_str().contains('@') {
@@ -90,17 +90,17 @@ impl Target {
             .ok()
     }
 
-    /// `scheme://host:port`, what decides whether credentials may be seen there.
+    /// Returns `scheme://host:port`, which decides whether credentials may be sent.
     pub(super) fn origin(&self) -> String {
         let scheme = if self.https { "https" } else { "http" };
         format!("{scheme}://{}", authority(&self.host, self.port))
     }
 }
 
-/// The URL that `location`, a redirect from `base`, means (RFC 3986, 5.2). Dot segments are left to the server.
+/// Resolves `location` against `base` (RFC 3986, 5.2). Dot segments are left to the server.
 ///
 /// # Errors
-/// If it is none, or longer than what is followed.
+/// If the result is not a URL, or `location` is too long.
 pub fn resolve(base: &Uri, location: &str) -> Result<Uri, TargetError> {
     let location = location.split('#').next().unwrap_or_default().trim();
     if location.len() > URL_BYTES_MAX {

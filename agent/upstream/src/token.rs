@@ -1,11 +1,11 @@
-//! The client's side of token authentication, as the distribution specification has it.
+//! The client side of the distribution specification's token authentication.
 
 use std::collections::BTreeMap;
 
 use http::{HeaderValue, Uri};
 use serde_json::Value;
 
-/// The URL at which a Bearer challenge says that a token is to be had; `None` for any other challenge.
+/// Returns the token URL of a Bearer challenge, or `None` for any other challenge.
 #[must_use]
 pub fn server(challenge: &str) -> Option<Uri> {
     let said = parameters(challenge)?;
@@ -20,7 +20,8 @@ pub fn server(challenge: &str) -> Option<Uri> {
     format!("{realm}{between}{query}").parse().ok()
 }
 
-/// The `Authorization` for a token server's answer, which has the token under one of two names or under both.
+/// Returns the `Authorization` for a token server's response, which may use either or both of two
+/// field names.
 #[must_use]
 pub fn bearer(answer: &[u8]) -> Option<HeaderValue> {
     let answer: Value = serde_json::from_slice(answer).ok()?;
@@ -33,7 +34,7 @@ pub fn bearer(answer: &[u8]) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// The parameters of a Bearer challenge (RFC 9110, 11.2); values may be quoted and hold commas then.
+/// Parses the parameters of a Bearer challenge (RFC 9110, 11.2). Quoted values may contain commas.
 fn parameters(challenge: &str) -> Option<BTreeMap<String, String>> {
     let (scheme, mut rest) = challenge.trim().split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("bearer") {

@@ -1,24 +1,25 @@
-//! Which version of a file a source has: its validators (RFC 9110, 8.8).
+//! Identifies a version of a file by its validators (RFC 9110, 8.8).
 
 use http::HeaderMap;
 use http::header::{DATE, ETAG, HeaderValue, LAST_MODIFIED};
 
-/// A date tells two versions apart if it is older than the answer by this: sources count time in seconds (RFC 9110, 8.8.2.2).
+/// A modification date is a strong validator only if it is this much older than the response,
+/// because dates have a resolution of one second (RFC 9110, 8.8.2.2).
 const SETTLED_SECONDS: u64 = 1;
 
-/// What a source says of one version of a file and of no other.
+/// A value that identifies exactly one version of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FileVersion {
     /// A strong entity tag.
     Tag(HeaderValue),
-    /// When it was last modified, where there is no such tag.
+    /// The modification date, used if there is no strong entity tag.
     Modified(HeaderValue),
-    /// What the source calls it, where its URL never means another: that of a commit, for example.
+    /// The source's name for a file whose URL is immutable, such as one pinned to a commit.
     Fixed(HeaderValue),
 }
 
 impl FileVersion {
-    /// The version that an answer is of; none if the source says nothing that tells versions apart to the byte.
+    /// Returns the response's version, or `None` if it has no strong validator.
     pub fn of(answer: &HeaderMap) -> Option<Self> {
         let tag = answer
             .get(ETAG)
@@ -29,7 +30,7 @@ impl FileVersion {
             .or_else(|| modified().cloned().map(Self::Modified))
     }
 
-    /// Whether an answer is of this version too.
+    /// Returns whether a response has this version.
     pub fn is_of(&self, answer: &HeaderMap) -> bool {
         match self {
             Self::Tag(tag) => answer.get(ETAG) == Some(tag),
@@ -38,7 +39,7 @@ impl FileVersion {
         }
     }
 
-    /// The validator as it is written in headers.
+    /// Returns the validator's header value.
     pub fn value(&self) -> &HeaderValue {
         match self {
             Self::Tag(value) | Self::Modified(value) | Self::Fixed(value) => value,

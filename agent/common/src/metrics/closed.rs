@@ -1,4 +1,4 @@
-//! Members to which no TCP connection gets through. Their pieces come over QUIC, at three times the CPU time.
+//! Members that are unreachable over TCP. Their pieces use QUIC, at three times the CPU time.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -6,15 +6,15 @@ use std::sync::Mutex;
 
 use crate::lock::lock;
 
-/// Addresses that are kept: as many tell an operator what to look for. Further ones are not told of.
+/// Maximum number of addresses, which is enough for a diagnosis. Further ones are not reported.
 const KEPT_MAX: usize = 1024;
 
-/// Where they serve pieces.
+/// The peer addresses of these members.
 #[derive(Debug, Default)]
 pub struct ClosedPorts(Mutex<BTreeSet<SocketAddr>>);
 
 impl ClosedPorts {
-    /// Notes whether the last connection to a member came about.
+    /// Records whether the latest connection attempt to a member succeeded.
     pub fn note(&self, peer: SocketAddr, is_open: bool) {
         let mut closed = lock(&self.0);
         if is_open {
@@ -24,7 +24,7 @@ impl ClosedPorts {
         }
     }
 
-    /// Those of the last time that each was tried.
+    /// Returns the addresses whose latest attempt failed.
     #[must_use]
     pub fn all(&self) -> BTreeSet<SocketAddr> {
         lock(&self.0).clone()

@@ -1,4 +1,4 @@
-//! What becomes of the files that `darter get` and `dfget` ask for.
+//! Metrics for the files that `darter get` and `dfget` request.
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
@@ -8,31 +8,31 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::{bytes, plain};
 
-/// Upper ends of the buckets, in seconds: those of Dragonfly v1.
+/// Upper bounds of the buckets in seconds, as in Dragonfly v1.
 const SECONDS: [f64; 6] = [10.0, 30.0, 60.0, 120.0, 300.0, 600.0];
 
-/// Counters of these files.
+/// The metrics of file requests.
 #[derive(Debug)]
 pub struct Files {
-    /// Files that were asked for.
+    /// Files requested.
     pub asked: Counter,
-    /// What was sent of them.
+    /// Bytes sent.
     pub bytes: Counter,
-    /// How long those took that were sent to their end.
+    /// Duration of complete transfers.
     pub seconds: Histogram,
     failed: Family<FailureLabel, Counter>,
 }
 
-/// Why a call did not get its file from the agent. It may have gone to the source then.
+/// The reason the agent did not deliver a file. The client may have fallen back to the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FileFailure {
     /// The agent refused it, or could not reach the source.
     Refused,
     /// The source answered with an error.
     Source,
-    /// The bytes ended too early.
+    /// The body was truncated.
     Cut,
-    /// The call left before they had ended.
+    /// The client disconnected before the end.
     Left,
 }
 
@@ -71,7 +71,7 @@ impl Files {
         files
     }
 
-    /// Counts one that failed.
+    /// Counts a failed request.
     pub fn fail(&self, reason: FileFailure) {
         self.failed.get_or_create(&FailureLabel { reason }).inc();
     }

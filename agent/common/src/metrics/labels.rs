@@ -1,10 +1,10 @@
-//! What series are told apart by.
+//! Metric labels and their values.
 
 use std::fmt;
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 
-/// Where a piece came from.
+/// The source of a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum PieceOrigin {
     /// The registry.
@@ -15,19 +15,19 @@ pub enum PieceOrigin {
     Disk,
 }
 
-/// Why the registry was asked although the swarm was meant to deliver.
+/// The reason for a fallback from the swarm to the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FallbackReason {
     /// No home answered in time, and no peer offered the piece.
     HomeSilent,
     /// No home answered in time, and peers that offered the piece did not deliver it.
     PeersSlow,
-    /// This node has failed with everybody it asked, and asks the registry alone for a while.
+    /// All of this node's requests to members failed, so it uses only the registry for a while.
     Isolated,
-    /// The blob failed its digest and is fetched again.
+    /// The blob failed its digest check and is fetched again.
     Poisoned,
-    /// No pull could begin (no room in the cache, a blob that is not for the swarm, a registry without ranges, a refusal):
-    /// the client got the registry's own answer.
+    /// No pull could start (no cache space, an unsuitable blob, a registry without ranges, or a
+    /// refusal). The client received the registry's own response.
     NoCache,
 }
 
@@ -41,26 +41,26 @@ impl FallbackReason {
     ];
 }
 
-/// Why a stream that was meant for TCP went over QUIC.
+/// The reason a stream used QUIC instead of TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum TcpFallback {
-    /// The member does not listen there.
+    /// The member is not listening on the port.
     Closed,
-    /// Nothing comes back from there.
+    /// The member did not respond.
     Silent,
-    /// No connection could be spared, here or there.
+    /// One side had no connection to spare.
     Full,
-    /// One of the two did not accept the other.
+    /// One side rejected the other.
     Refused,
-    /// The connection broke before it was made.
+    /// The connection broke during setup.
     Broken,
-    /// One of the above, a while ago.
+    /// One of the above happened recently.
     Remembered,
-    /// It was not there soon enough; the next stream may have it.
+    /// The connection was not ready in time. The next stream may use it.
     Slow,
 }
 
-/// Which transport a stream goes over.
+/// The transport of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum Way {
     /// QUIC.
@@ -78,18 +78,18 @@ impl fmt::Display for Way {
     }
 }
 
-/// Why a gossip datagram was dropped.
+/// The reason a gossip datagram was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum DropReason {
     /// Too short, another version, or an unknown kind.
     Malformed,
-    /// Its clear key id is none of ours: another cluster on the same network.
+    /// Its cleartext key ID is unknown, so it is from another cluster on the same network.
     OtherCluster,
-    /// It did not open under the key that it names.
+    /// It failed to decrypt with the key that it names.
     Forged,
     /// It was seen before, or is too old to tell.
     Replayed,
-    /// A bound was reached.
+    /// A limit was reached.
     Full,
 }
 

@@ -1,4 +1,4 @@
-//! Requests that the swarm did nothing for, by host and reason: what `darter status` and `darter why` tell of them.
+//! Requests that the swarm did not serve, by host and reason, for `darter status` and `darter why`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -8,39 +8,40 @@ use std::time::SystemTime;
 
 use crate::lock::lock;
 
-/// Hosts that are kept, each once for a reason. Clients name them: the one that was longest quiet is forgotten first.
+/// Maximum number of entries, each for one host and reason. Clients choose the hosts, so the least
+/// recently used entry is evicted.
 const KEPT_MAX: usize = 128;
 
-/// The last images or files that are named of each.
+/// The number of recent image or file names stored per entry.
 const NAMES_MAX: usize = 16;
 
-/// Why the swarm did nothing for a request.
+/// The reason the swarm did not serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Miss {
     /// There are rules, and none matches.
     Unruled,
-    /// A rule or the mirror says `direct`.
+    /// A rule or the mirror is set to `direct`.
     Direct,
-    /// The client asks in a way that only the source can answer.
+    /// Only the source can answer this kind of request.
     Unusual,
-    /// What the source says of it cannot be shared.
+    /// The source's response cannot be shared.
     Unsuited,
-    /// It costs no more than the question whether it may be shared.
+    /// Downloading the file costs no more than checking whether it may be shared.
     Small,
-    /// No pull could begin.
+    /// No pull could start.
     Uncached,
-    /// The source did not answer, or not usefully.
+    /// The source gave no usable response.
     Failed,
     /// The source answered with an error.
     Denied,
-    /// The agent refuses it.
+    /// The agent refused the request.
     Refused,
     /// The client does not trust the agent's certificate.
     Distrusted,
 }
 
 impl Miss {
-    /// Whether the client got it all the same.
+    /// Returns whether the client still received the content.
     #[must_use]
     pub fn is_passed(self) -> bool {
         !matches!(
@@ -49,7 +50,8 @@ impl Miss {
         )
     }
 
-    /// Whether somebody has to mend something. Errors of a source are for the client, which gets them.
+    /// Returns whether the operator needs to fix something. Errors from a source go to the client
+    /// instead.
     fn is_amiss(self) -> bool {
         matches!(
             self,
@@ -77,50 +79,51 @@ impl fmt::Display for Miss {
     }
 }
 
-/// What a client asked for.
+/// The subject of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Asked {
-    /// As in `registry.example.org` or `10.0.0.1:5000`.
+    /// The host, such as `registry.example.org` or `10.0.0.1:5000`.
     pub host: String,
     /// The image or file with its host; empty if it is neither.
     pub name: String,
-    /// Whether a registry was asked as such.
+    /// Whether the request was for a registry's API.
     pub is_image: bool,
 }
 
-/// The requests of one host that came to nothing for the same reason.
+/// The misses for one host and reason.
 #[derive(Clone, Debug)]
 pub struct Missed {
-    /// The last of them.
+    /// The latest request.
     pub asked: Asked,
-    /// Why.
+    /// The reason.
     pub miss: Miss,
-    /// The same for people, with what is known of the last one.
+    /// The reason as text, with details of the latest request.
     pub says: String,
-    /// How many.
+    /// The number of requests.
     pub requests: u64,
-    /// When the last one was.
+    /// The time of the latest request.
     pub last: SystemTime,
-    /// Images or files, the last one at the end.
+    /// Recent image or file names, oldest first.
     pub names: VecDeque<String>,
     bytes: Arc<AtomicU64>,
 }
 
 impl Missed {
-    /// What their clients got from the source.
+    /// Returns the bytes that clients received from the source.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether somebody has to mend something. Files are left to their sources unless a rule is about them.
+    /// Returns whether the operator needs to fix something. Files never count, because they bypass
+    /// the swarm unless a rule matches.
     #[must_use]
     pub fn is_amiss(&self) -> bool {
         self.miss.is_amiss() && self.asked.is_image
     }
 }
 
-/// All of them since the start.
+/// All misses since startup.
 #[derive(Debug, Default)]
 pub struct Misses {
     kept: Mutex<VecDeque<Missed>>,
@@ -129,12 +132,12 @@ pub struct Misses {
     is_evaded: AtomicBool,
 }
 
-/// Counts what one client gets.
+/// Counts the bytes of one response that bypasses the swarm.
 #[derive(Clone, Debug)]
 pub struct PassedBytes([Arc<AtomicU64>; 2]);
 
 impl PassedBytes {
-    /// So many more.
+    /// Adds to the count.
     pub fn add(&self, bytes: u64) {
         self.0.iter().for_each(|count| {
             count.fetch_add(bytes, Ordering::Relaxed);
@@ -143,7 +146,8 @@ impl PassedBytes {
 }
 
 impl Misses {
-    /// Notes one. `detail` is what is known beyond the reason. The first of each host that came past the swarm is told in the log.
+    /// Records a miss, with any `detail` beyond the reason. A request that bypasses the swarm is
+    /// logged once per host and reason.
     pub fn note(&self, asked: &Asked, miss: Miss, detail: &str) -> PassedBytes {
         let mut kept = lock(&self.kept);
         let is_same = |it: &Missed| {
@@ -182,42 +186,42 @@ impl Misses {
         bytes
     }
 
-    /// The last ones first.
+    /// Returns all entries, most recent first.
     #[must_use]
     pub fn all(&self) -> Vec<Missed> {
         lock(&self.kept).iter().rev().cloned().collect()
     }
 
-    /// What clients got past the swarm, tunnels apart.
+    /// Returns the bytes that bypassed the swarm, excluding tunnels.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Notes that a client has asked this agent for something.
+    /// Records that a client has sent this agent a request.
     pub fn ask(&self) {
         self.is_asked.store(true, Ordering::Relaxed);
     }
 
-    /// Whether one has.
+    /// Returns whether any client has sent a request.
     #[must_use]
     pub fn is_asked(&self) -> bool {
         self.is_asked.load(Ordering::Relaxed)
     }
 
-    /// Notes that the container runtime has got something that this agent does not know.
+    /// Records that the container runtime has content that this agent has not seen.
     pub fn evade(&self) {
         self.is_evaded.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the runtime gets images, and no client has ever asked this agent.
+    /// Returns whether the runtime pulls images although no client has ever used this agent.
     #[must_use]
     pub fn is_evaded(&self) -> bool {
         self.is_evaded.load(Ordering::Relaxed) && !self.is_asked()
     }
 }
 
-/// What an error says is more than its kind.
+/// Returns the text for a miss, preferring the specific error to the general reason.
 fn said(miss: Miss, detail: &str) -> String {
     match miss {
         _ if detail.is_empty() => miss.to_string(),
@@ -226,7 +230,7 @@ fn said(miss: Miss, detail: &str) -> String {
     }
 }
 
-/// Adds to the end of a queue that holds up to `max`.
+/// Appends to a queue, dropping the oldest item at `max`.
 fn push<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
     if queue.len() >= max {
         queue.pop_front();

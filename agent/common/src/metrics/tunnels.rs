@@ -1,5 +1,5 @@
-//! Hosts whose TLS goes through the proxy unread. What a client gets there is past the swarm, which is right for token servers
-//! and wrong for registries: so each host is told once, and what came from it is counted.
+//! Hosts that clients reach through blind tunnels, bypassing the swarm. This is expected for token
+//! servers but a mistake for registries, so each host is logged once and its bytes are counted.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,31 +9,31 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::lock::lock;
 
-/// Hosts that are kept: more than the registries of any node. Clients name them, so there has to be an end; what is tunnelled
-/// to further ones is counted together.
+/// Maximum number of hosts tracked, since clients choose them. It exceeds the registries of any
+/// node. Further hosts are counted together.
 const HOSTS_MAX: usize = 128;
 
-/// What stands for those.
+/// The name under which further hosts are counted.
 const OTHERS: &str = "others";
 
-/// All blind tunnels since the start.
+/// All blind tunnels since startup.
 #[derive(Debug)]
 pub struct Tunnels {
-    /// Bytes that came through all of them.
+    /// Bytes received through all tunnels.
     bytes: Counter,
     hosts: Mutex<BTreeMap<String, Arc<AtomicU64>>>,
 }
 
-/// One of them, while it is there.
+/// One open tunnel.
 #[derive(Debug)]
 pub struct Tunnel {
-    /// All that passes the swarm by, and what of that came through tunnels.
+    /// The totals of all bytes that bypass the swarm, and of tunnelled bytes.
     counters: [Counter; 2],
     host: Arc<AtomicU64>,
 }
 
 impl Tunnels {
-    /// None yet. What comes through them is counted in `bytes`.
+    /// Creates an empty set that adds tunnelled bytes to `bytes`.
     pub fn new(bytes: Counter) -> Self {
         Self {
             bytes,
@@ -41,7 +41,7 @@ impl Tunnels {
         }
     }
 
-    /// Notes a tunnel to a host. The first to each is told in the log.
+    /// Records a tunnel. The first one to each host is logged.
     pub fn begin(&self, host: &str, passed: &Counter) -> Tunnel {
         let mut hosts = lock(&self.hosts);
         let kept = if hosts.contains_key(host) || hosts.len() < HOSTS_MAX {
@@ -59,7 +59,7 @@ impl Tunnels {
         }
     }
 
-    /// The bytes that came from each host.
+    /// Returns the bytes received from each host.
     #[must_use]
     pub fn hosts(&self) -> BTreeMap<String, u64> {
         let hosts = lock(&self.hosts);
@@ -71,7 +71,7 @@ impl Tunnels {
 }
 
 impl Tunnel {
-    /// Counts bytes that came from the host.
+    /// Counts bytes received from the host.
     pub fn received(&self, bytes: u64) {
         for counter in &self.counters {
             counter.inc_by(bytes);

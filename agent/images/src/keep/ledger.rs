@@ -1,4 +1,4 @@
-//! The orders that one node holds, and which of two orders counts.
+//! The orders that one node holds, and the precedence between orders.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,18 +10,21 @@ use tokio::io::AsyncWriteExt as _;
 use crate::image::{Image, ImageName, KeepOrder, PARTS_MAX};
 use crate::members::KeepReply;
 
-/// Images of one repository that a rule keeps: the latest one, and four to roll back to.
+/// The number of images that a rule keeps per repository: the latest, and four to roll back to.
 const BY_RULE_MAX: usize = 5;
 
-/// Orders that a node holds. At the limit the oldest release is forgotten; without one, a new order is refused.
+/// Maximum number of orders per node. At the limit the oldest release is dropped; if there is none,
+/// new orders are refused.
 const ORDERS_MAX: usize = 1024;
 
-/// One order for each name. A release stays as an order, since a node that missed it will offer the image again.
+/// One order per name. Releases are stored too, because a node that missed one will offer the image
+/// again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ledger(BTreeMap<ImageName, KeepOrder>);
 
 impl Ledger {
-    /// A missing or damaged file is an empty ledger; the other keepers fill it again.
+    /// Reads the ledger. A missing or damaged file yields an empty one, which the other keepers
+    /// refill.
     pub(super) fn read(file: &Path) -> Self {
         let orders: Option<Vec<KeepOrder>> = std::fs::read(file)
             .ok()
@@ -46,7 +49,7 @@ impl Ledger {
         tokio::fs::rename(path, file).await
     }
 
-    /// Brings the orders of rules in line with the number of `copies` that the rules want now.
+    /// Updates rule-based orders to the number of `copies` that the rules now require.
     pub(super) fn follow_rules(&mut self, copies: impl Fn(&ImageName) -> u8) {
         self.0
             .retain(|name, order| !order.is_by_rule || copies(name) > 0);
@@ -55,7 +58,7 @@ impl Ledger {
         }
     }
 
-    /// Takes an order in. After any reply but `Done` the ledger is to be thrown away.
+    /// Inserts an order. Unless the reply is `Done`, the caller must discard the ledger.
     pub(super) fn insert(&mut self, order: KeepOrder) -> KeepReply {
         let name = order.image.name.clone();
         let order = match self.0.remove(&name) {
@@ -84,14 +87,14 @@ impl Ledger {
         }
     }
 
-    /// Removes an order, unless another one has taken its place.
+    /// Removes an order, unless another has replaced it.
     pub(super) fn remove(&mut self, order: &KeepOrder) {
         if self.0.get(&order.image.name) == Some(order) {
             self.0.remove(&order.image.name);
         }
     }
 
-    /// The orders that are no releases.
+    /// Returns the orders that are not releases.
     pub(super) fn active(&self) -> impl Iterator<Item = &KeepOrder> {
         self.0.values().filter(|order| order.copies > 0)
     }
@@ -100,7 +103,7 @@ impl Ledger {
         self.active().map(|order| order.image.clone()).collect()
     }
 
-    /// All blobs that are kept, with their lengths.
+    /// Returns all kept blobs with their lengths.
     pub(super) fn blobs(&self) -> BTreeMap<TaskId, u64> {
         self.active()
             .flat_map(|order| &order.image.parts)
@@ -120,7 +123,7 @@ impl Ledger {
     }
 }
 
-/// The order that holds after `new` has met `held`; `None` if `held` makes `new` void.
+/// Merges `new` into `held`. Returns `None` if `held` supersedes `new`.
 fn merge(mut held: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
     let is_same_image = held.image.root() == new.image.root();
     if is_same_image && held.is_by_rule != new.is_by_rule {
@@ -131,7 +134,7 @@ fn merge(mut held: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
         return (new.image.named_at >= held.image.named_at).then_some(new);
     }
     held.image.named_at = held.image.named_at.max(new.image.named_at);
-    // Nodes with other processors bring other platforms of one index.
+    // Nodes with other architectures add other platforms of the same index.
     let more: Vec<_> = new
         .image
         .parts

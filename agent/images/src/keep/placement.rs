@@ -1,14 +1,14 @@
-//! Ranks the nodes that are to keep the images of a repository.
+//! Ranks the nodes that should keep the images of a repository.
 
 use std::collections::BTreeMap;
 
 use darter_exchange::gossip::Member;
 use darter_tracker::Role;
 
-/// Seeds come first, and each zone has a turn before any has a second one.
+/// Ranks seeds first, and takes one node from each zone before a second from any.
 ///
-/// The rank follows the address, since a member's id changes with each restart. It is the same for a whole repository, whose images
-/// share layers.
+/// The rank depends on the address, because a member's ID changes with each restart. All images of
+/// a repository rank alike, because they share layers.
 pub(super) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
     let weight = |member: &Member| {

@@ -1,15 +1,16 @@
-//! Names in other letters than the specification's. Go takes `URLs` for `urls`, and most registries are written in it: whoever may push
-//! a manifest could show the registry other blobs than this agent finds in it, and so be given one that he may not read.
+//! Rejects manifest keys whose case differs from the specification's. Most registries are written
+//! in Go, which reads `URLs` as `urls`. A pusher could otherwise show the registry and the agent
+//! different blobs, and gain access to a private one.
 
 use std::borrow::Cow;
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-/// What is read of a manifest.
+/// The keys that the manifest parser reads.
 const NAMES: [&str; 6] = ["mediaType", "config", "layers", "digest", "size", "urls"];
 
-/// JSON that has these names in their own letters or not at all, wherever in it.
+/// JSON in which these keys, at any depth, occur only in their exact spelling.
 pub(super) struct OwnSpelling;
 
 impl<'de> Deserialize<'de> for OwnSpelling {
@@ -69,7 +70,8 @@ fn is_in_other_letters(name: &str) -> bool {
     !NAMES.contains(&name) && NAMES.iter().any(|own| folded(name).eq(folded(own)))
 }
 
-/// A name as encoding/json of Go compares it. Both ways, since the long s and the sign for kelvin are letters to it too.
+/// Folds case like Go's encoding/json. Converting both ways also covers the long s and the kelvin
+/// sign.
 fn folded(name: &str) -> impl Iterator<Item = char> {
     name.chars()
         .flat_map(char::to_lowercase)

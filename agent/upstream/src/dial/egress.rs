@@ -1,6 +1,6 @@
-//! The way to a registry: directly, or through the proxy that the environment names.
+//! Connects to a registry, directly or through the proxy from the environment.
 //!
-//! Members of the cluster are never reached through here.
+//! Connections to cluster members never use this module.
 
 use http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Intercept;
@@ -12,7 +12,7 @@ use super::tls::{PrivateCa, RegistryTls, server_name};
 use super::tunnel::{self, ProxyError};
 use super::{DialError, Dialer, authority, place};
 
-/// All that connections to registries are made with. One per agent.
+/// The dialler, proxies and TLS settings for registry connections. An agent has one instance.
 pub struct Egress {
     dialer: Dialer,
     proxies: Proxies,
@@ -20,7 +20,7 @@ pub struct Egress {
 }
 
 impl Egress {
-    /// Puts the parts together.
+    /// Combines the parts.
     pub fn new(dialer: Dialer, proxies: Proxies, tls: RegistryTls) -> Self {
         Self {
             dialer,
@@ -29,17 +29,17 @@ impl Egress {
         }
     }
 
-    /// The CA that is configured for `host` at `port`.
+    /// Returns the CA configured for `host` at `port`.
     pub fn private_ca(&self, host: &str, port: u16) -> Option<PrivateCa> {
         self.tls.private_ca(host, port)
     }
 
-    /// What a proxy that reads requests for `host` wants to be told in `Proxy-Authorization`.
+    /// Returns the `Proxy-Authorization` for plain HTTP requests to `host`.
     pub fn credentials(&self, host: &str, port: u16) -> Option<HeaderValue> {
         self.proxies.to(false, host, port)?.basic_auth().cloned()
     }
 
-    /// Connects to the host of `url`, which proves over HTTPS that it is that host.
+    /// Connects to the host of `url`. For HTTPS, it verifies the host's certificate.
     pub async fn connect(
         &self,
         url: &Uri,
@@ -70,7 +70,7 @@ impl Egress {
         )))
     }
 
-    /// Opens a connection on which nothing has been said yet. What is said on it is mostly TLS, so the proxy is the one for HTTPS.
+    /// Opens a raw connection. It uses the HTTPS proxy, because such connections mostly carry TLS.
     pub async fn open(
         &self,
         host: &str,

@@ -1,34 +1,34 @@
-//! Which addresses the agent connects to on behalf of others (S2).
+//! Decides which addresses the agent connects to on behalf of clients (S2).
 //!
-//! Private networks are allowed, since that is where registries are. What is refused is what a request could only want
-//! in order to turn the agent against its own host or cloud: loopback, link-local, metadata services, broadcast and
-//! multicast, and the agent itself.
+//! Private networks are allowed, because registries live there. The filter refuses addresses that
+//! could only turn the agent against its own host or cloud: loopback, link-local, metadata
+//! services, broadcast, multicast and the agent itself.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// Why an address is not connected to.
+/// The reason an address is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RefusedAddress {
-    /// A cloud's metadata or credential service. Refused even where configured.
+    /// A cloud's metadata or credential service. Refused even if configured.
     #[error("a metadata service")]
     Metadata,
-    /// 127.0.0.0/8 or ::1, which reaches what trusts this host. Allowed for configured hosts.
+    /// 127.0.0.0/8 or ::1, where services trust this host. Allowed for configured hosts.
     #[error("a loopback address")]
     Loopback,
     /// 169.254.0.0/16 or fe80::/10. Allowed for configured hosts.
     #[error("a link-local address")]
     LinkLocal,
-    /// 0.0.0.0/8 and ::, which many systems take for loopback. Refused even where configured.
+    /// 0.0.0.0/8 or ::, which many systems treat as loopback. Refused even if configured.
     #[error("an unspecified address")]
     Unspecified,
-    /// Multicast, broadcast, and what is reserved. Refused even where configured.
+    /// A multicast, broadcast or reserved address. Refused even if configured.
     #[error("not the address of one host")]
     NotUnicast,
-    /// A number that is read as one address here and as another there. Refused where somebody else reads it, even where
-    /// configured.
+    /// A numeric host that parsers interpret differently. Refused whenever a proxy would parse it,
+    /// even if configured.
     #[error("an address in an unusual form")]
     Unclear,
-    /// An address and port that this agent listens on. Refused even where configured.
+    /// An address and port that this agent listens on. Refused even if configured.
     #[error("this agent itself")]
     Own,
 }
@@ -44,14 +44,14 @@ const METADATA_V4: [Ipv4Addr; 6] = [
     Ipv4Addr::new(168, 63, 129, 16),
 ];
 
-/// The same over IPv6: EC2, EKS, GCP.
+/// IPv6 metadata services: EC2, EKS, GCP.
 const METADATA_V6: [Ipv6Addr; 3] = [
     Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x254),
     Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x23),
     Ipv6Addr::new(0xfd20, 0x00ce, 0, 0, 0, 0, 0, 0x254),
 ];
 
-/// What metadata services are called inside of their clouds: GCP's, EC2's, Azure's and Tencent's.
+/// Internal names of the metadata services of GCP, EC2, Azure and Tencent.
 const METADATA_NAMES: [&str; 7] = [
     "metadata",
     "metadata.google.internal",
@@ -62,20 +62,21 @@ const METADATA_NAMES: [&str; 7] = [
     "metadata.tencentyun.com",
 ];
 
-/// Judges a canonical name that is resolved elsewhere. What it resolves to there is not known.
+/// Checks a canonical name that a proxy will resolve to an unknown address.
 pub(super) fn judge_name(name: &str) -> Result<(), RefusedAddress> {
     let last = name.rsplit('.').next().unwrap_or_default();
     if METADATA_NAMES.contains(&name) {
         Err(RefusedAddress::Metadata)
     } else if last.starts_with(|first: char| first.is_ascii_digit()) {
-        // No top-level domain begins so; `127.1` and `0x7f000001` do.
+        // No top-level domain starts with a digit, but `127.1` and `0x7f000001` do.
         Err(RefusedAddress::Unclear)
     } else {
         Ok(())
     }
 }
 
-/// Judges one address. `local` says that its host was configured by name; `listeners` is where this agent listens.
+/// Checks one address. `local` means that its host is named in the configuration, and `listeners`
+/// are this agent's own addresses.
 pub fn judge(
     address: SocketAddr,
     local: bool,
@@ -134,8 +135,9 @@ fn v6(ip: Ipv6Addr) -> Option<RefusedAddress> {
     }
 }
 
-/// The IPv4 address that an IPv6 address leads to: mapped, compatible, translated (RFC 2765), NAT64 (RFC 6052, and RFC 8215
-/// at its full length), 6to4 (RFC 3056), Teredo (RFC 4380, which hides it) and ISATAP (RFC 5214).
+/// Returns the IPv4 address embedded in an IPv6 address: mapped, compatible, translated (RFC 2765),
+/// NAT64 (RFC 6052, and RFC 8215 at its full length), 6to4 (RFC 3056), Teredo (RFC 4380,
+/// obfuscated) or ISATAP (RFC 5214).
 fn embedded(ip: Ipv6Addr) -> Option<Ipv4Addr> {
     let [a, b, c, d, e, f, g, h] = ip.segments();
     let from = |high: u16, low: u16| {
@@ -152,8 +154,8 @@ fn embedded(ip: Ipv6Addr) -> Option<Ipv4Addr> {
     }
 }
 
-/// Whether an address is this host's: exactly those can be bound. Where the system lets everything be bound
-/// (ip_nonlocal_bind) every address counts as own, which errs on the side of refusing.
+/// Returns whether an address is this host's, by trying to bind it. With ip_nonlocal_bind every
+/// address counts as local, which errs on the side of refusing.
 fn is_own(ip: IpAddr) -> bool {
     UdpSocket::bind(SocketAddr::new(ip, 0)).is_ok()
 }
@@ -257,7 +259,7 @@ mod tests {
         ] {
             assert_eq!(at(own), Err(RefusedAddress::Own), "{own}");
         }
-        // 192.0.2.0/24 is nobody's.
+        // No host has an address in 192.0.2.0/24.
         for other in [
             "127.0.0.1:5000",
             "127.0.0.2:65001",

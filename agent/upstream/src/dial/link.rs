@@ -1,4 +1,4 @@
-//! A connection to a registry, whatever it runs over.
+//! A connection to a registry, over any combination of TCP, TLS and a proxy.
 
 use std::io;
 use std::pin::Pin;
@@ -11,18 +11,18 @@ use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-/// Plain TCP, or something over another link.
+/// Plain TCP, or a layer on top of another link.
 #[derive(Debug)]
 pub enum Link {
     /// Plain TCP.
     Plain(TcpStream),
-    /// TLS; a second layer where the way leads through a proxy that is itself spoken to over TLS.
+    /// TLS. It is nested twice if the proxy itself uses TLS.
     Tls(Box<TlsStream<BufReader<Link>>>),
-    /// A proxy that reads the requests, which have to name the host in their first line then.
+    /// A plain HTTP proxy, which needs the absolute URL in the request line.
     Proxy(Box<Link>),
 }
 
-/// What bytes can be read from and written to.
+/// A bidirectional byte stream.
 trait Stream: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
@@ -36,8 +36,8 @@ impl Link {
         }
     }
 
-    /// Has the kernel end the connection when the other side's kernel has acknowledged nothing for `max`, be it what was sent or a
-    /// probe. A host that merely takes its time to answer does acknowledge.
+    /// Makes the kernel close the connection when data or probes go unacknowledged for `max`. A
+    /// host that is merely slow to respond still acknowledges them.
     pub(crate) fn end_when_unheard(&self, max: Duration) -> io::Result<()> {
         let socket = self.socket();
         sockopt::set_tcp_user_timeout(socket, u32::try_from(max.as_millis()).unwrap_or(u32::MAX))?;

@@ -1,8 +1,9 @@
-//! Which proxy the agent's own requests go through, as the environment says.
+//! Selects the proxy for the agent's own requests from the environment.
 //!
-//! The variables are read as curl reads them: `https_proxy`, `http_proxy`, `all_proxy` for what has none of its own, and `no_proxy`;
-//! of all but `http_proxy` also the upper-case forms. Two things are as docker and containerd have them, since the same
-//! lines are written for them: a proxy without a port is at 80 or 443, and `no_proxy` may name ports.
+//! The variables follow curl: `https_proxy`, `http_proxy`, `all_proxy` as the fallback, and
+//! `no_proxy`. All but `http_proxy` may also be in upper case. Two details follow Docker and
+//! containerd, which usually share the same settings: a proxy's default port is 80 or 443, and
+//! `no_proxy` may include ports.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -13,7 +14,7 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use super::filter::{self, RefusedAddress};
 use super::{authority, place};
 
-/// Names that mean this machine wherever they are resolved.
+/// Names that always resolve to the local machine.
 const LOOPBACK_NAMES: [&str; 4] = [
     "localhost",
     "localhost.localdomain",
@@ -21,15 +22,15 @@ const LOOPBACK_NAMES: [&str; 4] = [
     "ip6-loopback",
 ];
 
-/// The proxies of one agent; for most, none.
+/// An agent's proxies. Most agents have none.
 #[derive(Debug)]
 pub struct Proxies {
     matcher: Matcher,
-    /// What of `no_proxy` names a port, which the matcher does not know.
+    /// The `no_proxy` entries with a port, which the matcher does not support.
     direct: Vec<HostPattern>,
 }
 
-/// Why a proxy that the environment names is not used. The operator's mistake; registries are connected to directly.
+/// The reason a proxy from the environment is ignored. The agent then connects directly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Unusable {
     #[error(
@@ -41,7 +42,7 @@ enum Unusable {
 }
 
 impl Proxies {
-    /// None, whatever the environment says.
+    /// Uses no proxy, regardless of the environment.
     pub fn none() -> Self {
         Self {
             matcher: Matcher::builder().build(),
@@ -49,17 +50,18 @@ impl Proxies {
         }
     }
 
-    /// Reads the environment. What cannot be used is said in the log; `listeners` is where this agent listens.
+    /// Reads the environment and logs any unusable values. `listeners` are this agent's own
+    /// addresses.
     pub fn from_environment(listeners: &[SocketAddr]) -> Self {
         Self::read(|name| std::env::var(name).ok(), listeners)
     }
 
-    /// The same for variables from anywhere.
+    /// Reads the proxy settings through `variable`.
     pub fn read(variable: impl Fn(&str) -> Option<String>, listeners: &[SocketAddr]) -> Self {
         let value =
             |names: &[&'static str]| names.iter().find_map(|name| Some((*name, variable(name)?)));
         let proxy = |names: &[&'static str]| {
-            // An empty one stands for no proxy, also where there is one for all.
+            // An empty value disables the proxy, even if `all_proxy` is set.
             let (name, value) = value(names).or_else(|| value(&["all_proxy", "ALL_PROXY"]))?;
             match usable(&value, listeners) {
                 Ok(None) => None,
@@ -68,7 +70,7 @@ impl Proxies {
                     Some(value)
                 }
                 Err(error) => {
-                    // Not the value: it may hold a password.
+                    // Do not log the value, which may contain a password.
                     tracing::error!(variable = name, %error, "the environment's proxy is not used");
                     None
                 }
@@ -81,7 +83,7 @@ impl Proxies {
         let (_, exceptions) = value(&["no_proxy", "NO_PROXY"]).unwrap_or_default();
         let (mut names, mut direct) = (Vec::new(), Vec::new());
         for name in exceptions.split([',', ' ']).filter(|name| !name.is_empty()) {
-            // A domain and all below it, with or without a mark for that.
+            // An entry covers a domain and its subdomains, with or without a leading `*.` or dot.
             let name = name
                 .strip_prefix('*')
                 .filter(|rest| rest.starts_with('.'))
@@ -105,7 +107,8 @@ impl Proxies {
         }
     }
 
-    /// The proxy that leads to `host`, canonical, over HTTP or HTTPS. None leads to this machine.
+    /// Returns the proxy for a canonical `host` over HTTP or HTTPS. Loopback hosts are never
+    /// proxied.
     pub(super) fn to(&self, https: bool, host: &str, port: u16) -> Option<Intercept> {
         if is_loopback(host)
             || self
@@ -131,7 +134,7 @@ fn is_loopback(host: &str) -> bool {
     }
 }
 
-/// The proxy that a variable names; none if it is empty.
+/// Parses a proxy variable. Returns `None` if it is empty.
 fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, Unusable> {
     if value.trim().is_empty() {
         return Ok(None);
@@ -146,7 +149,7 @@ fn usable(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept>, Un
     if !https && proxy.uri().scheme_str() != Some("http") {
         return Err(Unusable::Url);
     }
-    // Other names are judged when they are resolved. Not every host has ::1.
+    // Other names are checked once they are resolved. Not every host has ::1.
     let address = host
         .parse()
         .ok()
@@ -173,7 +176,7 @@ mod tests {
         Proxies::read(variable, &["[::]:65001".parse().unwrap()])
     }
 
-    /// The proxies to a host over HTTPS and over HTTP.
+    /// Returns the proxies for a host over HTTPS and over HTTP.
     fn to(variables: &[(&str, &str)], host: &str, port: u16) -> [Option<String>; 2] {
         let proxies = proxies(variables);
         [true, false].map(|https| {
@@ -196,7 +199,7 @@ mod tests {
                 &[("HTTPS_PROXY", "http://x"), ("https_proxy", "a:3128")],
                 [a.clone(), None],
             ),
-            // In the environment of a CGI script a request's header is called so.
+            // In a CGI script, a request header can set this variable.
             (&[("HTTP_PROXY", "http://a:3128")], [None, None]),
             (&[("http_proxy", "http://a:3128/")], [None, a.clone()]),
             (&[("ALL_PROXY", "https://b")], [b.clone(), b.clone()]),
@@ -238,7 +241,7 @@ mod tests {
             ("10.1.2.3:5000", "10.1.2.3", 443, true),
             ("fd00::/8", "fd00::1", 443, false),
             ("::1", "fd00::1", 443, true),
-            // This machine is never asked for elsewhere.
+            // Loopback is never proxied.
             ("", "127.0.0.1", 5000, false),
             ("", "::1", 5000, false),
             ("", "::ffff:127.0.0.1", 5000, false),

@@ -1,5 +1,5 @@
-//! Hosts that have lately not answered when they were dialled. They are dialled each time all the same, but not waited for as long: what
-//! is in the cache is given out once it is known that a registry is down.
+//! Tracks hosts whose last dial timed out. They are still dialled every time, but with a shorter
+//! timeout, because clients get cached content only once the registry is known to be down.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -12,13 +12,14 @@ use tokio::time::Instant;
 
 use super::ATTEMPT_TIMEOUT;
 
-/// How long an address of such a host may take to accept. One lost SYN, which is repeated after 1 s, fits in.
+/// Connect timeout per address of such a host. It allows for one lost SYN, retransmitted after 1 s.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Hosts that are remembered. Of more, the one that was dialled longest ago is waited for as before.
+/// The number of hosts tracked. The least recently dialled is evicted and gets the normal timeout
+/// again.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
-/// Since when which host and port is silent.
+/// The time of the last timeout for each host and port.
 #[derive(Debug)]
 pub(super) struct Silent(Mutex<LruCache<(String, u16), Instant>>);
 
@@ -27,7 +28,7 @@ impl Silent {
         Self(Mutex::new(LruCache::new(HOSTS_MAX)))
     }
 
-    /// How long each address of a host may take to accept.
+    /// Returns the connect timeout per address of a host.
     pub(super) fn patience(&self, host: &str, port: u16) -> Duration {
         let silent = lock(&self.0)
             .get(&(host.to_owned(), port))
@@ -39,7 +40,7 @@ impl Silent {
         }
     }
 
-    /// Notes how a dial has ended.
+    /// Records whether a dial timed out.
     pub(super) fn note(&self, host: &str, port: u16, silent: bool) {
         let place = (host.to_owned(), port);
         if silent {

@@ -1,8 +1,9 @@
-//! TLS towards registries: the host's own roots and, for a configured registry, its private CA beside them.
+//! Client-side TLS for registries. It trusts the system roots, plus a registry's private CA if one
+//! is configured.
 //!
-//! Every connection of the agent is verified: chain, validity and name. There is no switch to turn that off (S3); a registry without
-//! TLS is configured as such and gets no TLS at all. `darter get --insecure`, a person's own call in a process of its own, brings a
-//! verifier of its own.
+//! The agent verifies the chain, validity and name on every connection, and this cannot be disabled
+//! (S3). A registry without TLS must be configured for plain HTTP. `darter get --insecure` runs in
+//! its own process and supplies its own verifier.
 
 use std::io;
 use std::sync::Arc;
@@ -21,32 +22,33 @@ use super::link::Link;
 use super::trust::{Verifier, is_untrusted};
 use super::{ATTEMPT_TIMEOUT, DialError};
 
-/// What is read ahead of TLS: four records.
+/// Size of the read buffer under TLS: four records.
 const READ_AHEAD_BYTES: usize = 64 * 1024;
 
-/// Why there can be no TLS. The configuration has read each certificate before, so the library is to blame; nothing started.
+/// A failure to set up TLS. The configuration has already parsed each certificate, so the cause is
+/// in the library.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The crypto provider offers no TLS version that is known here.
+    /// The crypto provider supports none of the default TLS versions.
     #[error("TLS cannot be set up")]
     Provider(#[from] rustls::Error),
-    /// Nothing can be verified with these certificates.
+    /// No verifier can be built from these certificates.
     #[error("no certificate of a registry can be verified")]
     Verifier(#[from] VerifierBuilderError),
 }
 
-/// The private CA of a registry, for the hosts that this registry redirects to.
+/// A registry's private CA, which is also trusted for the hosts that the registry redirects to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PrivateCa(usize);
 
-/// What TLS connections are made with, for all registries.
+/// The TLS client configurations for all registries.
 pub struct RegistryTls {
     plain: Arc<ClientConfig>,
     private: Vec<(HostPattern, Arc<ClientConfig>)>,
 }
 
 impl RegistryTls {
-    /// Loads the host's roots, of which there may be none, and takes the CAs of single registries.
+    /// Loads the system roots, which may be empty, and adds the CAs of individual registries.
     pub fn new<'a>(
         authorities: impl IntoIterator<Item = (HostPattern, &'a [CertificateDer<'static>])>,
     ) -> Result<Self, SetupError> {
@@ -61,7 +63,7 @@ impl RegistryTls {
         Ok(Self { plain, private })
     }
 
-    /// For one call of a person: the host's roots and these certificates, whatever the registry.
+    /// Trusts the system roots and `own` for every registry. This is for one-off commands.
     pub fn trusting(own: Vec<CertificateDer<'static>>) -> Result<Self, SetupError> {
         let host = rustls_native_certs::load_native_certs().certs;
         Ok(Self {
@@ -70,7 +72,7 @@ impl RegistryTls {
         })
     }
 
-    /// For one call of a person who verifies in another way.
+    /// Uses a custom verifier. This is for one-off commands.
     pub fn verified_by(verifier: Arc<dyn ServerCertVerifier>) -> Result<Self, SetupError> {
         Ok(Self {
             plain: config(verifier)?,
@@ -78,7 +80,7 @@ impl RegistryTls {
         })
     }
 
-    /// The CA that is configured for `host` at `port`.
+    /// Returns the CA configured for `host` at `port`.
     pub fn private_ca(&self, host: &str, port: u16) -> Option<PrivateCa> {
         self.private
             .iter()
@@ -86,8 +88,8 @@ impl RegistryTls {
             .map(PrivateCa)
     }
 
-    /// Makes the other end of `link` prove that it is `name`. Where no CA is configured for it, `also` counts beside this machine's
-    /// roots.
+    /// Starts TLS on `link` and verifies that the server is `name`. If the server has no configured
+    /// CA, `also` is trusted in addition to the system roots.
     pub(super) async fn secure(
         &self,
         link: Link,
@@ -101,7 +103,7 @@ impl RegistryTls {
             .or(also)
             .and_then(|PrivateCa(at)| self.private.get(at));
         let config = private.map_or(&self.plain, |(_, config)| config);
-        // What the kernel has is read at once, and not a record at a time.
+        // Read all available data at once rather than one record at a time.
         let link = BufReader::with_capacity(READ_AHEAD_BYTES, link);
         match timeout(
             ATTEMPT_TIMEOUT,
@@ -110,7 +112,7 @@ impl RegistryTls {
         .await
         {
             Ok(Ok(stream)) => Ok(Link::Tls(Box::new(stream))),
-            // A reset or an end of file is the network's doing; anything else is what the handshake found.
+            // A reset or EOF is a network failure. Other errors come from the handshake.
             Ok(Err(error)) if error.kind() != io::ErrorKind::InvalidData => {
                 Err(DialError::Connect {
                     host,
@@ -135,7 +137,7 @@ impl RegistryTls {
     }
 }
 
-/// Whether what came was no TLS at all.
+/// Returns whether the server replied with something other than TLS.
 fn is_no_tls(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     matches!(
@@ -146,7 +148,8 @@ fn is_no_tls(error: &io::Error) -> bool {
     )
 }
 
-/// What a certificate has to be for, to be one of `host`. There is none for some hosts, which are not worth a connection then.
+/// Returns the name that the certificate of `host` must have. A host without a valid one is not
+/// dialled.
 pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, DialError> {
     ServerName::try_from(host.to_owned()).map_err(|error| {
         let source = Arc::new(io::Error::new(io::ErrorKind::InvalidInput, error));
@@ -157,7 +160,7 @@ pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, DialError> 
     })
 }
 
-/// Trusts these certificates, each of which may also be a server's own.
+/// Builds a configuration that trusts these certificates, either as roots or as a server's own.
 fn trusting(trusted: [Arc<[CertificateDer<'static>]>; 2]) -> Result<Arc<ClientConfig>, SetupError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(

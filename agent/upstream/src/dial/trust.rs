@@ -1,7 +1,8 @@
-//! What a registry may show: what a trusted CA has signed, or a trusted certificate itself.
+//! Accepts a registry certificate that is signed by a trusted CA or is itself trusted.
 //!
-//! The registry's manual has people make one certificate that is its own CA, and give it to the clients or to their whole
-//! machines. The usual verification refuses a CA as a server, whoever trusts it; Go's clients take it, as it is done here.
+//! The registry's manual tells users to create one self-signed CA certificate, and to install it in
+//! their clients or system stores. Standard verification rejects a CA as a server certificate even
+//! if it is trusted. Go's clients accept it, and so does this verifier.
 
 use std::io;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// Lets servers be that show one of the trusted certificates, if name and dates are right, and all others as usual.
+/// Accepts a trusted certificate with a valid name and dates, and verifies all others normally.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// The host's certificates, which all registries share, and those of the registry's CA file.
+    /// The system certificates, shared by all registries, and those in the registry's CA file.
     pub(super) trusted: [Arc<[CertificateDer<'static>]>; 2],
-    /// All of them as roots; none where there are none.
+    /// The standard verifier with all of them as roots, or `None` if there are none.
     pub(super) usual: Option<Arc<WebPkiServerVerifier>>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
@@ -82,8 +83,8 @@ fn verify_dates(shown: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> 
     Ok(())
 }
 
-/// Whether a handshake failed since nobody vouches for the certificate: its CA is unknown, or another one of the same name, or it
-/// is a CA itself.
+/// Returns whether a handshake failed because the certificate is untrusted: its CA is unknown, a
+/// different CA has the same name, or it is itself a CA.
 pub(super) fn is_untrusted(error: &io::Error) -> bool {
     use CertificateError::{BadSignature, Other, UnknownIssuer};
     let cause = error

@@ -1,4 +1,4 @@
-//! Asking a proxy for a tunnel (RFC 9110, 9.3.6).
+//! Requests a tunnel from a proxy (RFC 9110, 9.3.6).
 
 use std::time::Duration;
 
@@ -8,40 +8,42 @@ use tokio::time::timeout;
 
 use super::DialError;
 
-/// How long a proxy may take to reach the far end: as long as the agent itself for its own tunnels.
+/// How long a proxy may take to reach the target. The agent's own tunnels have the same timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes of a proxy's answer that are read. A refusal's head has a few hundred; its body is for people in browsers.
+/// Maximum size of a proxy's response head. A refusal's head has a few hundred bytes, and its body
+/// is only for browsers.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 
 const HEADERS_MAX: usize = 64;
 
-/// Why a proxy does not lead anywhere. Its fault, or the operator's who named it; nothing was sent to the far end.
+/// A failure of the proxy or its configuration. Nothing was sent to the target.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProxyError {
-    /// It is this agent.
+    /// The proxy is this agent.
     #[error("it is this agent itself; take it out of the agent's own environment")]
     Own,
-    /// There is no connection to it.
+    /// The proxy is unreachable.
     #[error("it cannot be reached")]
     Unreachable(#[source] Box<DialError>),
-    /// It wants a user name and a password, or others.
+    /// The proxy's credentials are missing or wrong.
     #[error(
         "it wants other credentials; they belong into its URL, as in http://USER:PASSWORD@HOST:PORT"
     )]
     Credentials,
-    /// It does not want to, or cannot, go there.
+    /// The proxy refused or failed to connect to the target.
     #[error("it answered {0}")]
     Answered(StatusCode),
-    /// It does not answer.
+    /// The proxy did not respond in time.
     #[error("it did not answer within {} s", ANSWER_TIMEOUT.as_secs())]
     Silent,
-    /// What it says is not HTTP, or it closes the connection.
+    /// The proxy sent something other than HTTP, or closed the connection.
     #[error("it gave no answer that is HTTP")]
     Malformed,
 }
 
-/// Makes `link`, a connection to a proxy, one to `authority`. Nothing that the far end says first is lost.
+/// Turns `link`, a connection to a proxy, into a tunnel to `authority`. No early data from the
+/// target is lost.
 pub(super) async fn ask(
     link: &mut (impl AsyncRead + AsyncWrite + Unpin),
     authority: &str,
@@ -57,7 +59,7 @@ pub(super) async fn ask(
         link.flush().await.ok()?;
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") && head.len() < HEAD_BYTES_MAX {
-            // Byte by byte, since what follows the head is not the proxy's.
+            // Read byte by byte, because the data after the head comes from the target.
             head.push(link.read_u8().await.ok()?);
         }
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
