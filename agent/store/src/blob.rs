@@ -1,4 +1,4 @@
-//! One cached blob, whole or in part.
+//! One cached blob, complete or partial.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -19,26 +19,28 @@ use super::{Context, publish};
 
 /// One blob of the cache.
 ///
-/// An `Arc<Blob>` is a hold: as long as anybody but the store has one (a pull, an upload, a [`Reader`](super::Reader)),
-/// the blob is not evicted.
+/// Holding an `Arc<Blob>` prevents eviction. Pulls, uploads and each [`Reader`](super::Reader) hold
+/// one. The store's own reference does not count.
 pub struct Blob {
     pub(super) id: BlobId,
     task: TaskId,
     geometry: Geometry,
     state: Mutex<State>,
     progress: watch::Sender<Progress>,
-    /// The open files, while somebody uses them. Held locked while they are opened or moved.
+    /// The open files, while they are in use. Locked while they are opened or moved.
     pub(super) files: Mutex<Weak<Files>>,
-    /// Held while a piece is written: the kernel lets one write to a file at a time, and has the others spin. Also while one is
-    /// dropped, so that nobody writes it before its record is gone.
+    /// Held while a piece is written, because the kernel serializes writes to a file and makes
+    /// other writers spin. Also held while a piece is dropped, so that it is not rewritten before
+    /// its record is erased.
     pub(super) writing: Mutex<()>,
-    /// What is known of the files since they were open last.
+    /// The pieces that were verified when the files were last open.
     left: Arc<Left>,
     pub(super) context: Arc<Context>,
 }
 
 impl Blob {
-    /// A blob whose files are at `place` and hold the pieces `held`, last used `idle` ago.
+    /// Creates a blob whose files are at `place` and contain the pieces `held`. It was last used
+    /// `idle` ago.
     pub(super) fn new(
         context: &Arc<Context>,
         task: TaskId,
@@ -61,19 +63,20 @@ impl Blob {
         }
     }
 
-    /// What the blob is the bytes of.
+    /// Returns the task that this blob stores.
     #[must_use]
     pub fn task(&self) -> &TaskId {
         &self.task
     }
 
-    /// How it is cut.
+    /// Returns the piece layout.
     #[must_use]
     pub fn geometry(&self) -> &Geometry {
         &self.geometry
     }
 
-    /// The pieces that are there. Empty for a poisoned blob and for one that is gone: nothing of it may be given out.
+    /// Returns the stored pieces. The set is empty for a poisoned or removed blob, which must not
+    /// be served.
     #[must_use]
     pub fn held(&self) -> Bitmap {
         self.look(|state| match state.usable() {
@@ -82,16 +85,17 @@ impl Blob {
         })
     }
 
-    /// How far the blob is. The receiver sees the present value at once and every later one at least in its last form.
+    /// Subscribes to the blob's progress. The receiver sees the current value at once, and always
+    /// the latest one after that.
     pub fn state(&self) -> watch::Receiver<Progress> {
         self.progress.subscribe()
     }
 
-    /// Who vouches for what: for the pieces that are held, or, after [`Outcome::Poisoned`], for those that were; the
-    /// latter are given once. Empty if the journal cannot be read.
+    /// Returns the proofs of the stored pieces, or nothing if the journal cannot be read. After
+    /// [`Outcome::Poisoned`], returns the proofs of the former pieces, but only once.
     ///
-    /// Reads the journal, some 170 bytes a piece, while nothing else happens on the thread; it is for the rare occasion
-    /// that somebody is to be blamed.
+    /// Blocks the thread to read the journal, about 170 bytes per piece. It is meant for the rare
+    /// case of assigning blame.
     #[must_use]
     pub fn proofs(&self) -> Vec<(PieceIndex, PieceProof)> {
         if self.look(|state| state.outcome()) == Outcome::Poisoned {
@@ -115,14 +119,17 @@ impl Blob {
         }
     }
 
-    /// Stores a piece and makes it readable; `false` if it was there. May be called for any pieces at the same time.
+    /// Stores a piece and makes it readable. Returns `false` if it was already stored. Concurrent
+    /// calls are allowed for any pieces.
     ///
-    /// The signature of `proof` must have been checked. If the future is dropped, the piece is stored all the same.
+    /// The caller must have verified the signature of `proof`. The piece is stored even if the
+    /// future is dropped.
     ///
     /// # Errors
-    /// [`StoreError::Mismatch`] or [`StoreError::NoSuchPiece`] if the sender is to blame, [`StoreError::Full`] or
-    /// [`StoreError::Unwritable`] if the disk is, [`StoreError::Poisoned`] or [`StoreError::Gone`] if the blob takes no
-    /// pieces any more. The piece is then not held.
+    /// [`StoreError::Mismatch`] or [`StoreError::NoSuchPiece`] if the sender is at fault.
+    /// [`StoreError::Full`] or [`StoreError::Unwritable`] if the disk is. [`StoreError::Poisoned`]
+    /// or [`StoreError::Gone`] if the blob no longer accepts pieces. The piece is not stored in
+    /// these cases.
     pub async fn write(
         self: &Arc<Self>,
         piece: PieceIndex,
@@ -140,7 +147,7 @@ impl Blob {
                 Ok(files) => (files.clone(), Ok(files.is_some())),
                 Err(error) => (None, Err(error)),
             };
-            // Nobody waits for the whole to be hashed on; that nobody waits at all any more makes no difference.
+            // Reply before hashing the whole blob further. The caller may be gone.
             let _ = done.send(result);
             if let Some(files) = files {
                 verify::run_along(&blob, &files);
@@ -149,7 +156,8 @@ impl Blob {
         written.await.map_err(|_| StoreError::Stopped)?
     }
 
-    /// Writes a piece, unless it is there, and counts it: the last one ends the pull, and with it whoever waits for it.
+    /// Writes a piece unless it is already stored. The piece is counted here, because the last one
+    /// ends the pull and cancels the caller.
     fn keep(
         &self,
         piece: PieceIndex,
@@ -168,7 +176,7 @@ impl Blob {
         files
             .write(&verified)
             .map_err(|error| StoreError::writing(directory, "writing a piece", length, error))?;
-        // Whoever sees that it has come finds it there.
+        // Cache the piece before announcing it, so that woken readers find it in memory.
         self.context.memory.keep(self.id, verified);
         self.change(|state| state.arrived(piece))
             .inspect_err(|_| self.context.memory.forget(self.id, piece))?;
@@ -176,12 +184,12 @@ impl Blob {
         Ok(Some(files))
     }
 
-    /// A piece and its proof, for an upload. The bytes are compared with the proof once more, unless that was done of late or they
-    /// are in memory since.
+    /// Returns a piece and its proof for an upload. The bytes are verified again unless they were
+    /// verified recently or have stayed in memory.
     ///
     /// # Errors
-    /// [`StoreError::NotHeld`] if the piece is not there, rotted, or was removed from outside, [`StoreError::Poisoned`]
-    /// if nothing may be given out.
+    /// [`StoreError::NotHeld`] if the piece is missing, corrupt, or was deleted externally.
+    /// [`StoreError::Poisoned`] if the blob must not be served.
     pub async fn piece(
         self: &Arc<Self>,
         piece: PieceIndex,
@@ -195,12 +203,12 @@ impl Blob {
             Some(stored) => stored,
             None => self.stored(piece).await?,
         };
-        // It may have been found to be poisoned while it was read.
+        // The blob may have been poisoned during the read.
         self.look(|state| state.give(piece))?;
         Ok(stored.into_parts())
     }
 
-    /// A piece from the disk, on a thread that may block.
+    /// Reads a piece from disk on a blocking thread.
     async fn stored(self: &Arc<Self>, piece: PieceIndex) -> Result<VerifiedPiece, StoreError> {
         let blob = Arc::clone(self);
         let stored = self.context.blocking(move || {
@@ -216,22 +224,22 @@ impl Blob {
         stored.await?
     }
 
-    /// A piece that came a moment ago, from memory. Whether it may be given is for the asker to know.
+    /// Returns a recent piece from memory. The caller must check that it may be served.
     pub(super) fn remembered(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
         self.context.memory.get(self.id, piece)
     }
 
-    /// The blob's files, if somebody has them open.
+    /// Returns the blob's files if they are already open.
     fn open_files(&self) -> Option<Arc<Files>> {
         self.files.try_lock().ok()?.upgrade()
     }
 
-    /// Looks at the state, or changes what nobody waits for.
+    /// Accesses the state without waking subscribers.
     pub(super) fn look<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
         look(&mut lock(&self.state))
     }
 
-    /// Changes the state and wakes whoever waits.
+    /// Changes the state and wakes subscribers.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = lock(&self.state);
         let outcome = change(&mut state);
@@ -239,7 +247,7 @@ impl Blob {
         outcome
     }
 
-    /// The blob's files, opened if nobody has them open. Blocking.
+    /// Returns the blob's files, opening them if necessary. Blocking.
     pub(super) fn files(&self) -> Result<Arc<Files>, StoreError> {
         let opened = {
             let mut files = lock(&self.files);
@@ -267,17 +275,17 @@ impl Blob {
         Err(opened)
     }
 
-    /// Whether the blob can be read: its files are open, or are still where they were put.
+    /// Returns whether the blob is readable: its files are open or still exist.
     pub(super) fn is_there(&self) -> bool {
         let files = lock(&self.files);
         let (outcome, place) = self.look(|state| (state.outcome(), state.place));
-        // Of a poisoned blob there are no files.
+        // A poisoned blob has no files.
         outcome == Outcome::Poisoned
             || files.strong_count() > 0
             || self.context.directory.has(place, self.task.digest())
     }
 
-    /// Whether this is the blob that the store knows under its name.
+    /// Returns whether this is the store's current blob for its task.
     pub(super) fn is_current(&self) -> bool {
         self.context
             .store
@@ -285,7 +293,7 @@ impl Blob {
             .is_some_and(|store| store.knows(self))
     }
 
-    /// Takes the blob out of the store because its files are not what they should be.
+    /// Removes the blob from the store because its files are missing or damaged.
     pub(super) fn vanish(&self) {
         match self.context.store.upgrade() {
             Some(store) => store.forget(self),
@@ -293,7 +301,7 @@ impl Blob {
         }
     }
 
-    /// What the blob takes from the cache's room.
+    /// Returns the cache space that the blob uses.
     pub(super) fn allocated_bytes(&self) -> u64 {
         // The files of a poisoned blob are removed at once.
         let has_files = self.look(|state| state.usable()).is_ok();
@@ -304,7 +312,7 @@ impl Blob {
         }
     }
 
-    /// Whether its bytes are a container runtime's, which decides how long they are there.
+    /// Returns whether the bytes belong to a container runtime, which controls their lifetime.
     pub(super) fn is_borrowed(&self) -> bool {
         self.look(|state| state.place) == Place::Borrowed
     }

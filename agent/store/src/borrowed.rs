@@ -1,9 +1,9 @@
-//! Blobs that a container runtime keeps on this node, and that are given to others from there. Only the blobs of kept images are
-//! copied, and nothing there is written.
+//! Serves blobs directly from the storage of this node's container runtime. That storage is never
+//! written, and only the blobs of kept images are copied.
 //!
-//! Before that a blob is read once: the whole is compared with its name, and the digests of its pieces go into a journal of ours,
-//! which the next start goes by. From then on it is a blob like others, but takes no room, is not evicted, and is gone when the
-//! runtime has deleted it.
+//! Each blob is first read once. It is verified against its digest, and its piece digests go into a
+//! journal in the cache, which survives restarts. It then behaves like any other blob, but uses no
+//! cache space and is never evicted. It disappears when the runtime deletes it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,30 +24,32 @@ use super::partial::Files;
 use super::verify::{self, Whole};
 use super::{Context, Store, in_use, journal, listing};
 
-/// Blobs of a runtime that are offered: those of some hundred images. What came last goes first, and others stay the runtime's alone.
+/// Runtime blobs that are offered, enough for a few hundred images. The newest come first, and the
+/// rest are not shared.
 const BORROWED_MAX: usize = 4096;
 
-/// A blob that the runtime keeps and the cache does not know.
+/// A blob that the runtime has and the cache does not.
 #[derive(Clone, Copy, Debug)]
 pub struct Lent {
-    /// Which.
+    /// The blob's task.
     pub task: TaskId,
-    /// Its bytes.
+    /// The length in bytes.
     pub length: u64,
-    /// When the runtime got it.
+    /// The time at which the runtime stored it.
     pub changed: SystemTime,
 }
 
 impl Store {
-    /// Whether there is a runtime whose blobs may be given to others.
+    /// Returns whether a runtime is configured whose blobs may be served.
     pub fn has_runtime(&self) -> bool {
         self.context.directory.runtime().is_some()
     }
 
-    /// What the runtime keeps and nobody is given yet, what came last at the end. Nothing while the cache cannot be written, since
-    /// there would be no place for the digests. Blocking.
+    /// Returns the runtime's blobs that are not offered yet, newest last. The list is empty while
+    /// the cache is unwritable, because the journals could not be stored. Blocking.
     ///
-    /// The second is why some or all of it cannot be read, which is for the operator to mend.
+    /// The second value is an error that made some or all blobs unreadable. The operator has to fix
+    /// it.
     pub fn lent(&self) -> (Vec<Lent>, Option<io::Error>) {
         let Some(runtime) = self.context.directory.runtime() else {
             return (Vec::new(), None);
@@ -92,12 +94,12 @@ impl Store {
         )
     }
 
-    /// Takes a blob of the runtime in, with this node's word for each piece; `false` if it is known by now. What is read counts
-    /// towards `limit`.
+    /// Adds a runtime blob to the store, signing each piece with `vouch`. Returns `false` if the
+    /// store has the blob by now. Reads count towards `limit`.
     ///
     /// # Errors
-    /// [`StoreError::Poisoned`] if it is not what its name says, [`StoreError::Gone`] if the runtime has deleted it, or an
-    /// error of the disk. It is not offered then.
+    /// [`StoreError::Poisoned`] if it does not match its digest, [`StoreError::Gone`] if the
+    /// runtime has deleted it, or a disk error. The blob is not offered in these cases.
     pub async fn borrow(
         self: &Arc<Self>,
         task: TaskId,
@@ -183,11 +185,12 @@ impl Store {
         Ok(true)
     }
 
-    /// Copies a blob of the runtime into the cache, so that it stays when the runtime deletes it. Readers go on meanwhile. Any other
-    /// blob stays as it is.
+    /// Copies a borrowed blob into the cache, so that it survives deletion by the runtime. Readers
+    /// are not interrupted. Does nothing for other blobs.
     ///
     /// # Errors
-    /// If the cache has no room, the disk fails, or the blob is gone. It stays borrowed then.
+    /// Fails if the cache is full, the disk fails, or the blob is gone. The blob then stays
+    /// borrowed.
     pub async fn copy_borrowed(self: &Arc<Self>, task: &TaskId) -> Result<(), StoreError> {
         let blob = self.find(task).ok_or(StoreError::Gone)?;
         let store = Arc::clone(self);
@@ -227,7 +230,7 @@ impl Store {
         let copied = copied.and_then(|()| copy.sync().map_err(unwritten));
         let moved = {
             let _disk = lock(&self.context.disk);
-            // Another blob of this name may own the partial files by now.
+            // Another blob for this task may own the partial files by now.
             if !self.knows(blob) {
                 return Err(StoreError::Gone);
             }
@@ -248,7 +251,7 @@ impl Store {
         moved.sync().map_err(unwritten)
     }
 
-    /// How many blobs of the runtime are offered.
+    /// Returns the number of runtime blobs that are offered.
     pub fn borrowed(&self) -> usize {
         lock(&self.index)
             .values()
@@ -257,7 +260,8 @@ impl Store {
     }
 }
 
-/// Finds again what a former run has taken in. What the cache has itself by now, or the runtime no longer, is forgotten. Blocking.
+/// Restores the blobs that an earlier run borrowed. Drops those that are now in the cache or no
+/// longer in the runtime. Blocking.
 pub(super) fn recover(context: &Arc<Context>, index: &mut BTreeMap<TaskId, Arc<Blob>>) {
     let directory = &context.directory;
     let journals = listing::borrowed(directory).unwrap_or_else(|error| {
@@ -284,7 +288,7 @@ pub(super) fn recover(context: &Arc<Context>, index: &mut BTreeMap<TaskId, Arc<B
     }
 }
 
-/// Whether a pull has left a blob unfinished. The runtime's whole one takes its place.
+/// Returns whether a pull left the blob unfinished. The runtime's complete copy then replaces it.
 fn is_abandoned(blob: &Arc<Blob>) -> bool {
     !in_use(blob) && blob.held().count() < blob.geometry().pieces()
 }

@@ -1,4 +1,5 @@
-//! Memory for what is read for clients, used again: new memory would be cleared first, and is in no processor's cache.
+//! Reusable buffers for client reads. Fresh memory would have to be zeroed and would miss the CPU
+//! cache.
 
 use std::sync::{Arc, Mutex};
 
@@ -7,14 +8,14 @@ use darter_common::lock::lock;
 
 use super::verify::CHUNK_BYTES;
 
-/// Buffers that are kept while nobody needs them: 8 MiB.
+/// Idle buffers to keep: 8 MiB in total.
 const KEPT_MAX: usize = 32;
 
-/// Buffers of a chunk that nobody needs at the moment.
+/// A pool of idle chunk-sized buffers.
 #[derive(Debug, Default)]
 pub(super) struct Buffers(Mutex<Vec<Vec<u8>>>);
 
-/// The beginning of a buffer, which goes back when the last who reads it is done.
+/// The filled prefix of a buffer. The buffer returns to the pool when its last reader is done.
 struct Lent {
     buffer: Vec<u8>,
     length: usize,
@@ -22,14 +23,14 @@ struct Lent {
 }
 
 impl Buffers {
-    /// Has `fill` write `length` bytes, a chunk at most; nothing if it cannot.
+    /// Lets `fill` write `length` bytes, at most one chunk. Returns `None` if that fails.
     pub(super) fn filled(
         self: &Arc<Self>,
         length: usize,
         fill: impl FnOnce(&mut [u8]) -> bool,
     ) -> Option<Bytes> {
         if length <= CHUNK_BYTES / 2 {
-            // A client that is slow to take a few bytes shall not hold a whole buffer.
+            // A slow client must not hold a whole buffer for a few bytes.
             let mut bytes = vec![0; length];
             return fill(&mut bytes).then(|| bytes.into());
         }

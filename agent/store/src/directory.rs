@@ -1,4 +1,4 @@
-//! The cache directory: where files are, that nobody else can have put them there, and the system calls on names.
+//! The cache directory: its layout, its ownership checks, and the system calls on its paths.
 //!
 //! ```text
 //! partial/<algorithm>/<hex>            bytes, at their offsets, preallocated
@@ -8,11 +8,13 @@
 //! borrowed/<algorithm>/<hex>.pieces    piece map of a blob that a container runtime keeps
 //! ```
 //!
-//! Names are computed from digests and from nothing else (S11). Every directory is opened step by step without following
-//! links, and must be ours and closed to other writers (S5). One process at a time holds the lock on the top one, which alone stays
-//! open: those below are made again where somebody emptied it.
+//! File names are derived only from digests (S11). Each directory is opened one component at a time
+//! without following links. It must belong to the agent's user and must not be writable by others
+//! (S5). One process at a time holds the lock on the top directory. Only that one stays open, so
+//! subdirectories can be recreated if the cache is emptied.
 //!
-//! Not here: which files there are ([`super::listing`]), and what is in them ([`super::journal`], [`super::partial`]).
+//! [`super::listing`] lists the files. [`super::journal`] and [`super::partial`] handle their
+//! contents.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -28,13 +30,14 @@ use rustix::io::Errno;
 
 use super::error::StoreError;
 
-/// Directories are for us alone: a cached private blob is as private as the credentials it was fetched with.
+/// Directories are private: a cached blob is as sensitive as the credentials that it was fetched
+/// with.
 const DIRECTORY_MODE: Mode = Mode::RWXU;
 
-/// And so are files.
+/// Files are private too.
 const FILE_MODE: Mode = Mode::RUSR.union(Mode::WUSR);
 
-/// Without a reader of its own a FIFO under one of our names would block the open for ever.
+/// `NONBLOCK` keeps a FIFO at one of these paths from blocking the open forever.
 const FILE_FLAGS: OFlags = OFlags::NOFOLLOW
     .union(OFlags::CLOEXEC)
     .union(OFlags::NONBLOCK);
@@ -44,28 +47,28 @@ const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
     .union(OFlags::NOFOLLOW)
     .union(OFlags::CLOEXEC);
 
-/// The algorithms of digests, each with a directory of its own in both places.
+/// The digest algorithms. Each has a subdirectory in both `partial/` and `blobs/`.
 pub(super) const ALGORITHMS: [&str; 2] = ["sha256", "sha512"];
 
-/// What is said of a link or a file in a directory's place.
+/// The message for a link or file where a directory is expected.
 const NO_DIRECTORY: &str =
     "is a symbolic link or not a directory: name the directory itself in cache.dir";
 
-/// What is said where another process has the lock.
+/// The message for a directory that another process has locked.
 const IN_USE: &str =
     "is in use by another process: end that one, or give this one a cache.dir of its own";
 
-/// A file that is made and removed to see whether the disk takes anything.
+/// A file that is created and removed to test whether the disk is writable.
 const PROBE: &str = "probe";
 
-/// Which part of the directory a blob's files are in.
+/// The subdirectory that holds a blob's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// Not all there, or not yet found to match.
+    /// Incomplete, or not yet verified.
     Partial,
     /// Published.
     Blobs,
-    /// The bytes are a container runtime's, and only the journal is here.
+    /// The bytes belong to a container runtime. Only the journal is in the cache.
     Borrowed,
 }
 
@@ -82,9 +85,9 @@ impl Place {
 /// The cache directory, locked while it is open.
 pub(super) struct Directory {
     path: PathBuf,
-    /// Where a container runtime keeps blobs, as `<algorithm>/<hex>`.
+    /// The directory in which a container runtime stores blobs, as `<algorithm>/<hex>`.
     runtime: Option<PathBuf>,
-    /// `None` until the disk has let it be opened.
+    /// `None` until the directory has been opened.
     root: Mutex<Option<Arc<OwnedFd>>>,
 }
 
@@ -105,9 +108,10 @@ impl Moved {
 }
 
 impl Directory {
-    /// The directory at `path`, not opened yet, and that of a runtime's blobs.
+    /// Creates an unopened handle for the cache at `path`. `runtime` is the runtime's blob
+    /// directory.
     pub(super) fn new(path: &Path, runtime: Option<&Path>) -> Self {
-        // A trailing slash would make the system follow a link in the last place.
+        // A trailing slash would make the kernel follow a link in the last component.
         Self {
             path: path.components().collect(),
             runtime: runtime.map(Path::to_owned),
@@ -119,7 +123,8 @@ impl Directory {
         &self.path
     }
 
-    /// Opens what the path leads to now, and makes what is missing of it. After an error that is open which was before.
+    /// Opens the directory that is now at the path, and creates any missing parts. On error, the
+    /// previously open directory stays open.
     pub(super) fn open(&self) -> Result<(), StoreError> {
         let path = &self.path;
         DirBuilder::new()
@@ -128,7 +133,7 @@ impl Directory {
             .create(path)
             .map_err(|error| {
                 match error.kind() {
-                    // A dangling link or a file in the place of the directory.
+                    // The path is a dangling link or a file.
                     io::ErrorKind::AlreadyExists => refused(path, NO_DIRECTORY),
                     _ => StoreError::writing(path, "making the directory", 0, error),
                 }
@@ -136,7 +141,7 @@ impl Directory {
         let root = checked(rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()), path)?;
         match rustix::fs::flock(&root, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Err(refused(path, IN_USE)),
-            // A file system without locks is no reason to go without a cache.
+            // The cache is still usable on a file system without locks.
             Err(errno) => tracing::debug!(%errno, "the cache directory cannot be locked"),
             Ok(()) => {}
         }
@@ -145,19 +150,19 @@ impl Directory {
         Ok(())
     }
 
-    /// As if it had never been opened.
+    /// Returns to the unopened state.
     pub(super) fn close(&self) {
         *lock(&self.root) = None;
     }
 
-    /// Whether the path leads to what is open.
+    /// Returns whether the path still refers to the open directory.
     pub(super) fn is_there(&self) -> bool {
         let Ok(root) = self.root() else { return false };
         let stats = (rustix::fs::fstat(&root), rustix::fs::lstat(&self.path));
         matches!(stats, (Ok(open), Ok(there)) if (open.st_dev, open.st_ino) == (there.st_dev, there.st_ino))
     }
 
-    /// Makes folders that are missing again, and sees whether the disk takes a file with something in it.
+    /// Recreates missing subdirectories and checks that a non-empty file can be written.
     pub(super) fn probe(&self) -> Result<(), StoreError> {
         let failed = |error| StoreError::writing(&self.path, "trying to write", 1, error);
         let root = self.root().map_err(failed)?;
@@ -171,7 +176,7 @@ impl Directory {
             .map_err(failed)
     }
 
-    /// What is the same for all blobs.
+    /// Creates the subdirectories that all blobs share.
     fn make_folders(&self, root: BorrowedFd<'_>) -> Result<(), StoreError> {
         for place in [Place::Partial, Place::Blobs] {
             let path = self.path.join(place.name());
@@ -188,7 +193,8 @@ impl Directory {
         lock(&self.root).clone().ok_or_else(closed)
     }
 
-    /// The directory of a blob's files. With `made` it is made where it is missing, and those go there in which something was made.
+    /// Opens the directory of a blob's files. With `made`, creates missing directories and adds
+    /// their parents to it.
     fn folder(
         &self,
         place: Place,
@@ -212,7 +218,7 @@ impl Directory {
         Ok(folder)
     }
 
-    /// Where the runtime keeps its blobs, if there is one.
+    /// Returns the runtime's blob directory, if any.
     pub(super) fn runtime(&self) -> Option<&Path> {
         self.runtime.as_deref()
     }
@@ -235,7 +241,7 @@ impl Directory {
             .join(digest.hex()))
     }
 
-    /// Whether a blob's files have their names still. A disk that does not say counts as if they had.
+    /// Returns whether a blob's files still exist. Other disk errors count as `true`.
     pub(super) fn has(&self, place: Place, digest: &Digest) -> bool {
         let [bytes, journal] = names(place, digest);
         let looked = self.folder(place, digest, None).and_then(|folder| {
@@ -254,7 +260,7 @@ impl Directory {
         !looked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Opens a blob's bytes and journal; read-only where the disk is.
+    /// Opens a blob's data file and journal, read-only if the disk is read-only.
     pub(super) fn open_pair(&self, place: Place, digest: &Digest) -> io::Result<(File, File)> {
         let (folder, [bytes, journal]) = (self.folder(place, digest, None)?, names(place, digest));
         let pair = |flags: OFlags| -> io::Result<(File, File)> {
@@ -279,7 +285,7 @@ impl Directory {
         }
     }
 
-    /// Makes empty files for a partial, in the place of whatever had their names.
+    /// Creates empty files for a partial blob, replacing any existing ones.
     pub(super) fn create_pair(&self, digest: &Digest) -> io::Result<(File, File)> {
         let (folder, [bytes, journal]) = (
             self.cleared(Place::Partial, digest)?,
@@ -288,7 +294,7 @@ impl Directory {
         Ok((create(&folder, &bytes)?, create(&folder, &journal)?))
     }
 
-    /// The same for a blob whose bytes are the runtime's.
+    /// Creates an empty journal for a borrowed blob, replacing any existing one.
     pub(super) fn create_journal(&self, digest: &Digest) -> io::Result<File> {
         let (folder, [_, journal]) = (
             self.cleared(Place::Borrowed, digest)?,
@@ -297,20 +303,20 @@ impl Directory {
         create(&folder, &journal)
     }
 
-    /// The directory of a blob's files, which are not there.
+    /// Removes a blob's files and returns their directory.
     fn cleared(&self, place: Place, digest: &Digest) -> io::Result<OwnedFd> {
         self.remove(place, digest)?;
         self.folder(place, digest, Some(&mut Vec::new()))
     }
 
-    /// Removes a blob's files; missing ones are no error.
+    /// Removes a blob's files. Missing files are not an error.
     pub(super) fn remove(&self, place: Place, digest: &Digest) -> io::Result<()> {
         let folder = match self.folder(place, digest, None) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             folder => folder?,
         };
         let [bytes, journal] = names(place, digest);
-        // The journal goes first: bytes without one are never believed.
+        // Remove the journal first: a data file without one is never trusted.
         for name in [journal, bytes] {
             match rustix::fs::unlinkat(&folder, &name, AtFlags::empty()) {
                 Ok(()) | Err(Errno::NOENT) => {}
@@ -320,9 +326,9 @@ impl Directory {
         Ok(())
     }
 
-    /// Moves those of a blob's files that are at `from`. A move that a crash cut in two is completed by calling this
-    /// again. It is durable once the directories that are returned have been synced, which the caller does without a
-    /// lock: that may take seconds.
+    /// Moves those of a blob's files that are at `from`. Calling it again completes a move that a
+    /// crash interrupted. The move is durable once the returned directories are synced. That may
+    /// take seconds, so the caller does it without holding a lock.
     pub(super) fn relocate(&self, from: Place, to: Place, digest: &Digest) -> io::Result<Moved> {
         let mut changed = Vec::new();
         let source = self.folder(from, digest, None)?;
@@ -331,7 +337,7 @@ impl Directory {
         for (old, new) in [(&journal, &new_journal), (&bytes, &new_bytes)] {
             match rustix::fs::renameat(&source, old, &target, new) {
                 Ok(()) => {}
-                // Moved before a crash, if it is where it should be.
+                // If the target exists, the file was moved before a crash.
                 Err(Errno::NOENT) => {
                     drop(rustix::fs::statat(&target, new, AtFlags::SYMLINK_NOFOLLOW)?)
                 }
@@ -342,7 +348,7 @@ impl Directory {
         Ok(Moved { changed })
     }
 
-    /// Bytes of the whole file system, and of these the ones that an ordinary process may still write.
+    /// Returns the size of the file system and the bytes available to an unprivileged process.
     pub(super) fn size(&self) -> io::Result<(u64, u64)> {
         let stat = rustix::fs::fstatvfs(self.root()?)?;
         Ok((
@@ -352,7 +358,7 @@ impl Directory {
     }
 }
 
-/// The names of a blob's bytes and journal.
+/// Returns the names of a blob's data file and journal.
 fn names(place: Place, digest: &Digest) -> [String; 2] {
     let suffix = if place == Place::Partial {
         "journal"
@@ -367,7 +373,7 @@ fn create(folder: &OwnedFd, name: &str) -> io::Result<File> {
     regular(rustix::fs::openat(folder, name, flags, FILE_MODE))
 }
 
-/// Opens the directory that is named like the end of `path` in `parent`, and makes it if it is missing.
+/// Opens the last component of `path` in `parent`, creating it if it is missing.
 fn made(parent: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, StoreError> {
     let name = path.file_name().unwrap_or_default();
     match rustix::fs::mkdirat(parent, name, DIRECTORY_MODE) {
@@ -387,7 +393,7 @@ fn made(parent: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, StoreError> {
     )
 }
 
-/// Refuses a directory like [`checked`]; one that is not there is all right.
+/// Checks a directory like [`checked`], but accepts a missing one.
 pub(super) fn check(path: &Path) -> Result<(), StoreError> {
     match rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()) {
         Err(Errno::NOENT) => Ok(()),
@@ -395,7 +401,7 @@ pub(super) fn check(path: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// Refuses a directory that is a link, somebody else's, or writable by somebody else.
+/// Rejects a directory that is a link, belongs to another user, or is writable by others.
 fn checked(opened: rustix::io::Result<OwnedFd>, path: &Path) -> Result<OwnedFd, StoreError> {
     let unusable = |errno: Errno| StoreError::unreadable(path, errno.into());
     let folder = match opened {
@@ -434,7 +440,8 @@ fn open_to_others(stat: &Stat) -> Option<String> {
     ))
 }
 
-/// Why an agent would refuse the directory whoever it runs as, as the end of a sentence. Nothing is said of one that is not there.
+/// Returns the reason an agent would reject the directory under any user, as the end of a sentence.
+/// Returns `None` for a missing directory.
 pub fn objection(path: &Path) -> Option<String> {
     let path: PathBuf = path.components().collect();
     let stat = rustix::fs::lstat(&path).ok()?;
@@ -445,7 +452,7 @@ pub fn objection(path: &Path) -> Option<String> {
     }
 }
 
-/// Something else in a file's place, a link first of all, is as good as no file.
+/// Treats anything but a regular file, in particular a link, as missing.
 fn regular(opened: rustix::io::Result<OwnedFd>) -> io::Result<File> {
     let other = || {
         io::Error::new(

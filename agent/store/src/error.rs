@@ -1,4 +1,4 @@
-//! What can go wrong with the cache, told so that the caller knows whether to ask another peer, fetch again, or go on
+//! Cache errors. Each tells the caller whether to try another peer, fetch again, or continue
 //! without the disk.
 
 use std::io;
@@ -6,30 +6,30 @@ use std::path::{Path, PathBuf};
 
 use darter_tracker::{Geometry, PieceIndex};
 
-/// Why the store did not do what it was asked.
+/// The reason a store operation failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The cache directory, or one below it, is not safe to use, or another process uses it. The operator's to mend; nothing was
-    /// touched.
+    /// The cache directory or a subdirectory is unsafe, or is in use by another process. The
+    /// operator has to fix it. Nothing was changed.
     #[error("the cache directory {path:?} {reason}")]
     Refused {
-        /// Which directory.
+        /// The directory.
         path: PathBuf,
-        /// What is wrong with it, as the end of a sentence, and how to mend it.
+        /// The problem and its fix, as the end of a sentence.
         reason: String,
     },
-    /// The blob cannot fit within the limits, or the disk is full. Nobody's fault; what is held stays held. Stream
-    /// without the cache; later may work.
+    /// The blob does not fit within the limits, or the disk is full. Stored blobs are not affected.
+    /// Stream without the cache. A later retry may succeed.
     #[error("no room in the cache for {bytes} bytes: {reason}")]
     Full {
-        /// How many bytes were to be written.
+        /// The number of bytes that did not fit.
         bytes: u64,
-        /// What is full, and what helps.
+        /// The limit that was reached, and the remedy.
         reason: String,
     },
-    /// The disk did not take a write, a file or a rename. Its fault; the piece or blob in question is not held, all else
-    /// stays. Stream without the cache; repeating may work.
+    /// The disk failed to write, create or rename a file. The affected piece or blob is not stored,
+    /// and everything else stays. Stream without the cache. A retry may succeed.
     #[error(
         "the cache {path:?} cannot be written: {doing}: {error}{}",
         advice(error)
@@ -37,67 +37,72 @@ pub enum StoreError {
     Unwritable {
         /// The directory or file.
         path: PathBuf,
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// What the system said.
+        /// The error from the operating system.
         error: io::Error,
     },
-    /// The disk did not give back what it holds. Its fault; nothing changed. Repeating may work.
+    /// The disk failed a read. Nothing changed. A retry may succeed.
     #[error("the cache {path:?} cannot be read: {error}{}", advice(error))]
     Unreadable {
         /// The directory or file.
         path: PathBuf,
-        /// What the system said.
+        /// The error from the operating system.
         error: io::Error,
     },
-    /// The blob has no such piece. The caller's or the peer's mistake; nothing changed, repeating cannot help.
+    /// The blob has no such piece. The caller or the peer is at fault. Nothing changed, and a retry
+    /// cannot help.
     #[error("there is no piece {}", piece.0)]
     NoSuchPiece {
-        /// Which piece.
+        /// The piece.
         piece: PieceIndex,
     },
-    /// The bytes are not those that the proof names, in number or in digest. Whoever sent them is to blame; nothing was
-    /// stored. Fetch the piece elsewhere.
+    /// The length or digest of the bytes does not match the proof. The sender is at fault. Nothing
+    /// was stored. Fetch the piece elsewhere.
     #[error("piece {} does not match its proof", piece.0)]
     Mismatch {
-        /// Which piece.
+        /// The piece.
         piece: PieceIndex,
     },
-    /// The piece is not there, or was there, rotted on the disk, and has just been dropped. Fetch it.
+    /// The piece is missing, or was corrupt on disk and has just been dropped. Fetch it.
     #[error("piece {} is not held", piece.0)]
     NotHeld {
-        /// Which piece.
+        /// The piece.
         piece: PieceIndex,
     },
-    /// A piece that was held when the reader was made has rotted on the disk and was dropped. The disk's fault. Everything
-    /// given out so far is right: look at [`Blob::held`](super::Blob::held) again, fetch what is missing, and read on
-    /// from [`Reader::offset`](super::Reader::offset) with a new reader.
+    /// A piece that was stored when the reader was created was corrupt on disk and has been
+    /// dropped. All bytes returned so far are correct. Check [`Blob::held`](super::Blob::held)
+    /// again, fetch the missing pieces, and resume from [`Reader::offset`](super::Reader::offset)
+    /// with a new reader.
     #[error("a piece was lost on the disk")]
     Lost,
-    /// What a reader was given of a piece as it came is not what was stored of it. The registry's fault, or that of whoever sent
-    /// the piece in the end; nothing changed. The reader's bytes are of no use; begin again from the start.
+    /// The bytes that a reader streamed early differ from the stored piece. The registry or the
+    /// piece's final sender is at fault. Nothing changed. The reader's bytes are unusable, so start
+    /// again from the beginning.
     #[error("a piece is not what has come of it before")]
     Differs,
-    /// The whole does not match its digest although every piece matched its proof: whoever signed is to blame. Nothing is
-    /// served from it; discard it, fetch it again.
+    /// Every piece matched its proof, but the blob does not match its digest. A signer is at fault.
+    /// The blob is not served. Discard it and fetch it again.
     #[error("the blob does not match its digest")]
     Poisoned,
-    /// The blob was discarded, or its files were removed from outside. Create it again.
+    /// The blob was discarded, or its files were deleted externally. Create it again.
     #[error("the blob is gone from the cache")]
     Gone,
-    /// The blob is in use with another length or piece size. The caller's or a peer's mistake; nothing changed.
+    /// The blob is in use with a different length or piece size. The caller or a peer is at fault.
+    /// Nothing changed.
     #[error("the blob is held as {held:?}")]
     Geometry {
-        /// How it is cut here.
+        /// The stored piece layout.
         held: Geometry,
     },
-    /// The agent is shutting down; nothing can be said about the state.
+    /// The agent is shutting down. The state is unknown.
     #[error("the store is stopping")]
     Stopped,
 }
 
 impl StoreError {
-    /// Whether the disk is to blame: the caller then goes on without the cache instead of blaming a peer.
+    /// Returns whether the disk is at fault. The caller then continues without the cache and does
+    /// not blame a peer.
     #[must_use]
     pub fn is_disk(&self) -> bool {
         matches!(
@@ -106,7 +111,8 @@ impl StoreError {
         )
     }
 
-    /// A failed write: a full disk or quota is [`Self::Full`], anything else is [`Self::Unwritable`].
+    /// Converts a write error: a full disk or quota becomes [`Self::Full`], anything else
+    /// [`Self::Unwritable`].
     pub(super) fn writing(path: &Path, doing: &'static str, bytes: u64, error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -124,7 +130,7 @@ impl StoreError {
         }
     }
 
-    /// A failed read; a file that somebody removed is [`Self::Gone`].
+    /// Converts a read error: a deleted file becomes [`Self::Gone`].
     pub(super) fn reading(path: &Path, error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::NotFound => Self::Gone,
@@ -140,7 +146,7 @@ impl StoreError {
     }
 }
 
-/// What an operator can do about an error of the disk, as the end of a sentence.
+/// Returns advice for the operator about a disk error, as the end of a sentence.
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => {

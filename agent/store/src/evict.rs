@@ -1,9 +1,10 @@
-//! Which blobs have to go. Least recently used first, never one that somebody holds.
+//! Chooses the blobs to evict: least recently used first, and never one that is in use.
 //!
-//! The limits are about what is kept. What a client is getting takes room on this disk in any case, as soon as its runtime writes it,
-//! so a small room is always there to pass it on to others: a full node takes part in the swarm like all others.
+//! The limits apply to blobs that are kept. A blob that a client is pulling uses space on this disk
+//! anyway, once its runtime writes it. A small relay allowance is therefore always available to
+//! pass it on to peers, so a full node takes part in the swarm like any other.
 //!
-//! Not here: files. This module decides; [`Store`](super::Store) removes.
+//! This module only decides. [`Store`](super::Store) removes the files.
 
 use std::time::Duration;
 
@@ -19,58 +20,62 @@ pub enum Space {
 }
 
 impl Space {
-    /// The amount in bytes on a file system of `total_bytes`.
+    /// Returns the amount in bytes on a file system of `total_bytes`.
     #[must_use]
     pub fn bytes(self, total_bytes: u64) -> u64 {
         match self {
             Self::Bytes(bytes) => bytes,
-            // The division first: the product could overflow, and a hundredth of a disk is exact enough.
+            // Divide first: the product could overflow, and a hundredth of a disk is precise
+            // enough.
             Self::Percent(percent) => total_bytes / 100 * u64::from(percent),
         }
     }
 }
 
-/// What may always be here for others, whatever the limits say: the largest layers of most images.
+/// The relay allowance, which applies regardless of the limits. It fits the largest layers of most
+/// images.
 pub const RELAY_BYTES: u64 = 1 << 30;
 
-/// The relay takes no more than this part of what is free.
+/// The relay uses at most the free space divided by this.
 const RELAY_PART: u64 = 4;
 
-/// Where this part of what is free is more, the relay may take that, up to the size of the cache: images of machine learning have
-/// layers of several GiB, and their nodes have disks to match.
+/// The relay may grow to the free space divided by this, up to the size of the cache. Machine
+/// learning images have layers of several GiB, and their nodes have disks to match.
 const LARGE_RELAY_PART: u64 = 10;
 
-/// How long a relayed blob stays after its last use: nodes of one rollout ask within this time.
+/// How long a relayed blob stays after its last use. The nodes of one rollout request it within
+/// this time.
 const RELAY_IDLE: Duration = Duration::from_secs(60);
 
-/// The bounds of the cache on the disk that it is on.
+/// The cache limits, resolved for the current disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Bytes that may be here for others although the limits are reached.
+    /// Bytes that may be stored for peers even when the limits are reached.
     pub(super) relay_bytes: u64,
-    /// Bytes of all blobs together.
+    /// The total size of all blobs.
     pub(super) max_bytes: u64,
-    /// Bytes that are left to others on the file system.
+    /// Bytes to leave free on the file system.
     pub(super) min_free_bytes: u64,
-    /// How long a blob is kept that nobody uses.
+    /// How long an unused blob is kept.
     pub(super) idle: Duration,
 }
 
-/// A blob that may have to go.
+/// A blob that is considered for eviction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub(super) task: TaskId,
     pub(super) bytes: u64,
     pub(super) idle: Duration,
-    /// Somebody holds it.
+    /// Whether the blob is in use.
     pub(super) in_use: bool,
-    /// A kept image has it.
+    /// Whether it belongs to a kept image.
     pub(super) pinned: bool,
-    /// Poisoned: there is nothing to keep.
+    /// Whether it is poisoned, which leaves nothing to keep.
     pub(super) void: bool,
 }
 
-/// What has to go so that a blob of `wanted` bytes has room; `None`, and nothing should go, if it would not be enough.
+/// Returns the blobs to evict so that `wanted` bytes fit. Returns `None` if eviction cannot free
+/// enough, and then nothing should be evicted.
 pub(super) fn room_for(
     wanted: u64,
     candidates: Vec<Candidate>,
@@ -91,7 +96,8 @@ pub(super) fn room_for(
     (over <= evictable).then(|| shed(candidates, over))
 }
 
-/// What has to go by itself: what nobody has used for too long, then what is over the limits, as far as possible.
+/// Returns the blobs for a periodic sweep to evict: those idle for too long, then as much of the
+/// excess over the limits as possible.
 pub(super) fn overdue(candidates: Vec<Candidate>, limits: &Limits, free_bytes: u64) -> Vec<TaskId> {
     let (expired, rest): (Vec<_>, Vec<_>) = candidates
         .into_iter()
@@ -100,7 +106,7 @@ pub(super) fn overdue(candidates: Vec<Candidate>, limits: &Limits, free_bytes: u
     let free_bytes = free_bytes.saturating_add(freed);
     let over = excess(0, &rest, limits, free_bytes);
     let mut gone: Vec<TaskId> = expired.into_iter().map(|blob| blob.task).collect();
-    // Relayed blobs go within a minute, so no pinned one goes in their place.
+    // Relayed blobs expire within a minute, so no pinned blob is evicted in their stead.
     let unpinned: u64 = rest
         .iter()
         .filter(|blob| !blob.pinned)
@@ -114,7 +120,7 @@ pub(super) fn overdue(candidates: Vec<Candidate>, limits: &Limits, free_bytes: u
     gone
 }
 
-/// Takes out what others may still ask for, the last used first.
+/// Filters out the blobs that peers may still request, most recently used first.
 fn without_relayed(
     mut candidates: Vec<Candidate>,
     limits: &Limits,
@@ -130,7 +136,7 @@ fn without_relayed(
     candidates
 }
 
-/// What all blobs may take together whatever the other limits say.
+/// Returns the total size that blobs may have regardless of the other limits.
 fn relay(limits: &Limits, candidates: &[Candidate], free_bytes: u64) -> u64 {
     if limits.relay_bytes == 0 {
         return 0;
@@ -146,7 +152,7 @@ fn total(candidates: &[Candidate]) -> u64 {
         .fold(0, |sum, blob| sum.saturating_add(blob.bytes))
 }
 
-/// By how many bytes the cache would be over one of its limits.
+/// Returns the number of bytes by which the cache would exceed one of its limits.
 fn excess(wanted: u64, candidates: &[Candidate], limits: &Limits, free_bytes: u64) -> u64 {
     let over_size = total(candidates)
         .saturating_add(wanted)
@@ -270,10 +276,10 @@ mod tests {
             (11, 400, Some(vec![1])),
             (40, 400, Some(vec![1])),
             (41, 400, None),
-            // A quarter of what is free without the cache.
+            // A quarter of the space that would be free without the cache.
             (5, 20, Some(vec![1])),
             (6, 20, None),
-            // A tenth, where that is more, and no more than the cache may have.
+            // A tenth if that is more, capped at the size of the cache.
             (20, 560, Some(vec![])),
             (21, 560, Some(vec![1])),
             (60, 4000, Some(vec![])),

@@ -1,22 +1,24 @@
-//! The piece map on disk: which pieces of a blob are written, and who vouches for each.
+//! The on-disk piece map: the written pieces of a blob, each with its proof.
 //!
-//! A header names the cut; after it every piece has a place of its own. A record is written after its piece's bytes, so
-//! a record that is there speaks of bytes that were handed to the kernel before it: after `kill -9` both survive, after
-//! a power cut either may be missing, and a piece that does not match its record is dropped. Every record carries a
-//! checksum bound to the task, so a torn tail, a hole or a journal under another name reads as "not there". Another
-//! version of the format reads as no journal at all: the cache is disposable.
+//! A header stores the piece layout, and every piece has a fixed slot after it. A record is written
+//! after its piece, so it always describes bytes that the kernel has already accepted. Both survive
+//! `kill -9`. After a power cut either may be missing, and a piece that does not match its record
+//! is dropped. Each record has a checksum bound to the task, so a torn tail, a hole or a renamed
+//! journal reads as missing. A journal in another format version is ignored, because the cache is
+//! disposable.
 //!
-//! Not here: files. This module turns values into bytes and back.
+//! This module only encodes and decodes. It does no I/O.
 
 use darter_tracker::{Geometry, PieceDigest, PieceIndex, PieceProof, PieceSize, Signer, TaskId};
 
-/// `darter` and what follows it.
+/// `darter` and a suffix for the file type.
 const MAGIC: [u8; 8] = *b"darterpj";
 
-/// Raised with every change of the layout.
+/// Incremented with every change of the format.
 const VERSION: u32 = 1;
 
-/// Bytes of a checksum: enough to tell a torn record from a whole one; nobody forges files in a directory of ours.
+/// The checksum length. It only has to detect torn records, because no other user can write to the
+/// directory.
 const CHECKSUM_BYTES: usize = 8;
 
 /// Bytes of the header: magic, version, piece size, length, checksum.
@@ -25,7 +27,7 @@ pub(super) const HEADER_BYTES: usize = 8 + 4 + 4 + 8 + CHECKSUM_BYTES;
 /// Bytes of a record: index, epoch, digest, key, tag, signature, checksum.
 pub(super) const RECORD_BYTES: usize = 4 + 8 + 32 + 32 + 16 + 64 + CHECKSUM_BYTES;
 
-/// The first bytes of a journal.
+/// Encodes the header of a journal.
 pub(super) fn header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
     let fields = [
         &MAGIC[..],
@@ -36,7 +38,8 @@ pub(super) fn header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
     seal(task, geometry, fields.concat())
 }
 
-/// The cut that a journal was made for; `None` if it is torn, of another version or another task's.
+/// Decodes the piece layout from a header. Returns `None` if the header is torn, or belongs to
+/// another version or task.
 pub(super) fn read_header(task: &TaskId, bytes: &[u8]) -> Option<Geometry> {
     let bytes: &[u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;
     let mut rest = Reader(bytes);
@@ -48,12 +51,12 @@ pub(super) fn read_header(task: &TaskId, bytes: &[u8]) -> Option<Geometry> {
     sealed(task, &geometry, bytes).then_some(geometry)
 }
 
-/// Where the record of `piece` begins.
+/// Returns the offset of the record of `piece`.
 pub(super) fn slot(piece: PieceIndex) -> u64 {
     HEADER_BYTES as u64 + u64::from(piece.0) * RECORD_BYTES as u64
 }
 
-/// The record of a piece.
+/// Encodes the record of a piece.
 pub(super) fn record(
     task: &TaskId,
     geometry: &Geometry,
@@ -71,7 +74,7 @@ pub(super) fn record(
     seal(task, geometry, fields.concat())
 }
 
-/// What a piece's place holds; `None` if that is not a whole record of this piece.
+/// Decodes a piece's slot. Returns `None` unless it holds an intact record of this piece.
 pub(super) fn read_record(
     task: &TaskId,
     geometry: &Geometry,
@@ -93,7 +96,7 @@ pub(super) fn read_record(
     Some(PieceProof::new(digest, signer, &rest.take()?))
 }
 
-/// Every whole record of a journal's bytes, in order.
+/// Decodes all intact records of a journal, in order.
 pub(super) fn read_records(
     task: &TaskId,
     geometry: &Geometry,
@@ -110,7 +113,7 @@ pub(super) fn read_records(
         .collect()
 }
 
-/// How long a journal can get.
+/// Returns the maximum length of a journal.
 pub(super) fn length_max(geometry: &Geometry) -> u64 {
     slot(PieceIndex(geometry.pieces()))
 }

@@ -1,21 +1,29 @@
-//! The cache: blobs by digest, whole or in part, on disk.
+//! The on-disk cache of complete and partial blobs, keyed by digest.
 //!
-//! In the order of a piece's way: `partial` (files, written in place) under names that `directory` computes, after `verify` has
-//! compared the bytes; `journal` remembers them; `memory` keeps for some seconds what most ask for again, while the blob is not
-//! whole; `read` streams them out in order, through `buffers`; `publish` moves a blob whose whole digest matched, or throws it
-//! out; `recover` finds all of it again, from the files that `listing` names; `evict` makes room; `upkeep` has an eye on the
-//! disk. `scrub` compares what lies there. `borrowed` gives others what a container runtime keeps. `blob` is what the rest of the
-//! agent holds of one blob, `state` what is known of it in memory.
+//! The modules, in the order in which a piece passes through them:
+//!
+//! - `verify` checks the bytes, and `partial` writes them in place, under names that `directory`
+//!   computes.
+//! - `journal` records the stored pieces, and `memory` caches those of incomplete blobs for a few
+//!   seconds.
+//! - `read` streams them out in order, using `buffers`.
+//! - `publish` moves a blob that matches its digest, and discards one that does not.
+//! - `recover` restores the state at startup from the files that `listing` finds.
+//! - `evict` frees space, `upkeep` monitors the disk, and `scrub` rechecks stored pieces.
+//! - `borrowed` serves the blobs of a container runtime.
+//!
+//! `blob` is the handle that the rest of the agent holds, and `state` is a blob's in-memory state.
 //!
 //! Invariants:
 //!
-//! - bytes leave through a [`Reader`] or [`Blob::piece`] only after `verify` compared them, and no byte of a blob that is
-//!   known to be poisoned does;
-//! - a record is in the journal only after its piece was handed to the kernel, and a piece is readable only after that;
-//! - a blob is under `blobs/` only if its whole digest matched;
-//! - a blob that anybody holds an `Arc` of is not evicted.
+//! - Bytes leave through a [`Reader`] or [`Blob::piece`] only after `verify` has checked them, and
+//!   never from a blob that is known to be poisoned.
+//! - A record enters the journal only after the kernel has accepted its piece, and the piece
+//!   becomes readable only after that.
+//! - A blob is under `blobs/` only if it matched its digest.
+//! - A blob is not evicted while a caller holds an `Arc` of it.
 //!
-//! Not here: signatures (checked before a piece comes here), the network, and whether a client may have the blob.
+//! Callers verify signatures, handle the network, and authorize clients.
 
 mod blob;
 mod borrowed;
@@ -67,43 +75,45 @@ use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 use darter_common::readable::Size;
 
-/// Removed tasks that a slow listener may lag behind: more than a sweep takes out of an ordinary cache. Whoever lags
-/// further is told so, and announces anew what [`Store::tasks`] says.
+/// Removals by which a listener may lag, more than one sweep evicts from a typical cache. A
+/// listener that lags further gets an error and announces [`Store::tasks`] again.
 const REMOVED_BACKLOG: usize = 1024;
 
-/// What an agent keeps in memory of what has just come: a quarter of what it may take in all. Two layers of 16 MiB, so that one which
-/// clients still read is not read from its file again because the next has begun.
+/// The memory for recently received pieces: a quarter of the agent's total budget. It fits two
+/// layers of 16 MiB, so a layer that clients are still reading stays in memory when the next one
+/// starts.
 pub const MEMORY_BYTES: u64 = 32 * 1024 * 1024;
 
-/// How long the syncing of whole blobs may be put off while others are being fetched: as long as the kernel lets written bytes
-/// wait before it writes them to the disk by itself. Then they are synced whoever is waiting for the disk. A power cut before
-/// that costs the pieces that were not on the disk yet.
+/// How long the sync of a complete blob may be deferred while other blobs are being fetched. It
+/// matches the kernel's own writeback delay. After that the blob is synced even if the disk is
+/// busy. An earlier power cut loses the pieces that had not reached the disk.
 pub const PUT_OFF: Duration = Duration::from_secs(30);
 
-/// Files of a blob that was used so short a time ago are taken for being there.
+/// The files of a blob that was used this recently are assumed to exist.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// How the cache is to be kept.
+/// The cache configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The directory; made if it is missing, refused if it is not ours alone.
+    /// The cache directory. It is created if missing, and rejected unless the agent's user has sole
+    /// control of it.
     pub dir: PathBuf,
-    /// Where a container runtime keeps blobs, which are given to others from there.
+    /// The blob directory of a container runtime, whose blobs are served to peers in place.
     pub runtime_blobs: Option<PathBuf>,
-    /// What all blobs together may take, partial ones counted whole. 0 means that nothing is cached.
+    /// The total size of all blobs, with partial ones counted in full. 0 disables the cache.
     pub max_size: Space,
-    /// What stays free on the file system.
+    /// The space to leave free on the file system.
     pub min_free: Space,
-    /// Bytes that may be here for others although both are reached, for as long as the nodes of a rollout ask for them. Nothing if
-    /// `max_size` is.
+    /// Bytes that may be stored for peers beyond both limits, as long as the nodes of a rollout
+    /// request them. Ignored if `max_size` is 0.
     pub relay_bytes: u64,
-    /// How long a blob is kept that nobody uses.
+    /// How long an unused blob is kept.
     pub idle: Duration,
-    /// Give nothing to readers before the whole blob has matched its digest.
+    /// Whether readers wait until the whole blob has matched its digest.
     pub verify_before_stream: bool,
-    /// Bytes of pieces that are kept in memory after they came.
+    /// Bytes of recently received pieces to keep in memory.
     pub memory_bytes: u64,
-    /// How long the syncing of whole blobs may be put off while others are being fetched.
+    /// How long the sync of a complete blob may be deferred while other blobs are being fetched.
     pub put_off: Duration,
 }
 
@@ -121,12 +131,12 @@ impl Settings {
     }
 }
 
-/// What has become of a blob that was to be removed.
+/// The result of removing a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// It is gone, and [`Store::removed`] tells of it.
+    /// The blob was removed, and [`Store::removed`] reports it.
     Done,
-    /// A pull, an upload or a client uses it. Nothing was changed.
+    /// A pull, an upload or a client is using it. Nothing was changed.
     InUse,
     /// The cache does not have it. A container runtime may.
     NotHeld,
@@ -137,38 +147,38 @@ pub struct Store {
     context: Arc<Context>,
     index: Mutex<BTreeMap<TaskId, Arc<Blob>>>,
     removed: broadcast::Sender<TaskId>,
-    /// Why nothing can be written.
+    /// The reason the cache is unwritable.
     fault: Mutex<Option<String>>,
-    /// Whether it was said that others have filled the disk.
+    /// Whether the warning that other data has filled the disk was logged.
     is_crowded: AtomicBool,
     /// The blobs of kept images.
     pinned: Mutex<BTreeSet<TaskId>>,
 }
 
-/// What the store shares with its blobs.
+/// The state that the store shares with its blobs.
 struct Context {
     store: Weak<Store>,
     settings: Settings,
     directory: Directory,
     metrics: Arc<Metrics>,
-    /// What has just come.
+    /// Recently received pieces.
     memory: Memory,
-    /// For what clients read.
+    /// Buffers for client reads.
     buffers: Arc<Buffers>,
-    /// Whose turn it is to be synced.
+    /// Lets one blob be synced at a time.
     publishing: tokio::sync::Mutex<()>,
-    /// Everything that runs on blocking threads, or waits to.
+    /// All jobs that run on blocking threads or are waiting to.
     jobs: TaskTracker,
-    /// Long jobs end after the piece that they are at.
+    /// Makes long jobs end after their current piece.
     stopping: AtomicBool,
-    /// Since when the store is being closed.
+    /// The time at which the store began to close.
     closing: OnceLock<Instant>,
-    /// Taken by whoever makes, moves or removes files, and before the index where both are needed.
+    /// Held to create, move or remove files. Lock it before the index if both are needed.
     disk: Mutex<()>,
 }
 
 impl Context {
-    /// Runs `work` on a blocking thread, for whose end a closing store waits.
+    /// Runs `work` on a blocking thread. Closing the store waits for it.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -181,13 +191,13 @@ impl Context {
 }
 
 impl Store {
-    /// Opens the cache and finds what is in it. Blocking: it reads what partial blobs there are, for 2 s at most, and
-    /// the names of all others.
+    /// Opens the cache and recovers its contents. Blocking: it reads partial blobs for at most 2 s,
+    /// and the names of all others.
     ///
-    /// A disk that cannot be read or written is no error: nothing is cached until it can be.
+    /// An unreadable or unwritable disk is not an error. Nothing is cached until the disk recovers.
     ///
     /// # Errors
-    /// If the directory is used by another process, or is open to other users.
+    /// Fails if the directory is in use by another process, or is open to other users.
     pub fn open(settings: Settings, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
         let store = Arc::new_cyclic(|store| {
             let context = Context {
@@ -223,7 +233,8 @@ impl Store {
         Ok(store)
     }
 
-    /// The blob of a task, whole or in part, which counts as a use of it. One whose files somebody removed is not found.
+    /// Returns the complete or partial blob of a task, and marks it as used. Returns `None` if its
+    /// files were deleted.
     #[must_use]
     pub fn find(&self, task: &TaskId) -> Option<Arc<Blob>> {
         let blob = lock(&self.index).get(task).map(Arc::clone)?;
@@ -234,19 +245,20 @@ impl Store {
         Some(blob)
     }
 
-    /// The blob of a task, to be written: what is held of it already, or an empty partial that has taken its room on the
-    /// disk, for which others may have been evicted. A complete blob of that length is given back however it is cut.
+    /// Returns the blob of a task for writing: the existing one, or an empty partial blob with its
+    /// disk space reserved. Other blobs may be evicted for it. A complete blob of the same length
+    /// is returned regardless of its piece layout.
     ///
-    /// Some system calls, which block for as long as unlinking and allocating take.
+    /// Blocks while files are unlinked and allocated.
     ///
     /// # Errors
-    /// [`StoreError::Full`] if there is no room, and then nothing was evicted; [`StoreError::Unwritable`] if the disk
-    /// fails; [`StoreError::Geometry`] if it is held with another cut and in use; [`StoreError::Poisoned`] if it has to
-    /// be discarded first.
+    /// [`StoreError::Full`] if there is no space, in which case nothing was evicted.
+    /// [`StoreError::Unwritable`] if the disk fails. [`StoreError::Geometry`] if the blob is in use
+    /// with another layout. [`StoreError::Poisoned`] if it has to be discarded first.
     pub fn create(&self, task: &TaskId, geometry: Geometry) -> Result<Arc<Blob>, StoreError> {
         let _disk = lock(&self.context.disk);
         match self.look_after() {
-            // What is evicted makes room.
+            // Eviction may free enough space.
             Ok(()) | Err(StoreError::Full { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -269,8 +281,9 @@ impl Store {
         Ok(blob)
     }
 
-    /// Forgets a blob and removes its files, whoever uses it: readers get [`StoreError::Gone`], or
-    /// [`StoreError::Poisoned`] if that is what it was. [`Self::removed`] does not tell of it, since the caller knows.
+    /// Removes a blob and its files, even if it is in use. Readers get [`StoreError::Gone`], or
+    /// [`StoreError::Poisoned`] if it was poisoned. [`Self::removed`] does not report it, because
+    /// the caller already knows.
     pub fn discard(&self, task: &TaskId) {
         let _disk = lock(&self.context.disk);
         let blob = lock(&self.index).remove(task);
@@ -279,7 +292,7 @@ impl Store {
         }
     }
 
-    /// Evicts one blob because somebody wants it gone, unless it is being used.
+    /// Evicts one blob on request, unless it is in use.
     pub fn remove(&self, task: &TaskId) -> Removal {
         let _disk = lock(&self.context.disk);
         let mut removal = Removal::NotHeld;
@@ -299,12 +312,14 @@ impl Store {
         removal
     }
 
-    /// Pins these blobs in the place of those that were pinned. A pinned blob goes only when others have filled the disk.
+    /// Replaces the set of pinned blobs. A pinned blob is evicted only if other data fills the
+    /// disk.
     pub fn pin(&self, tasks: BTreeSet<TaskId>) {
         *lock(&self.pinned) = tasks;
     }
 
-    /// Whether pinned blobs may take so many bytes in all: half of the cache, and nothing of what has to stay free.
+    /// Returns whether pinned blobs may total `bytes`. They may use half of the cache, and none of
+    /// the space that must stay free.
     #[must_use]
     pub fn may_pin(&self, bytes: u64) -> bool {
         let (limits, free_bytes) = self.limits();
@@ -316,13 +331,13 @@ impl Store {
             && bytes.saturating_add(limits.min_free_bytes) <= free_bytes.saturating_add(held)
     }
 
-    /// Whether readers get nothing of a blob before all of it has matched its digest.
+    /// Returns whether readers wait until the whole blob has matched its digest.
     #[must_use]
     pub fn verifies_before_stream(&self) -> bool {
         self.context.settings.verify_before_stream
     }
 
-    /// What may be given to others: every blob with its cut and the pieces that are there.
+    /// Returns every blob that can be served, with its layout and stored pieces.
     #[must_use]
     pub fn tasks(&self) -> Vec<(TaskId, Geometry, Bitmap)> {
         let index = lock(&self.index);
@@ -332,7 +347,7 @@ impl Store {
         tasks.filter(|(_, _, held)| !held.is_empty()).collect()
     }
 
-    /// The cut of one of them and its pieces, which is no use of it.
+    /// Returns a blob's layout and stored pieces without marking it as used.
     #[must_use]
     pub fn look(&self, task: &TaskId) -> Option<(Geometry, Bitmap)> {
         lock(&self.index)
@@ -340,16 +355,17 @@ impl Store {
             .map(|blob| (*blob.geometry(), blob.held()))
     }
 
-    /// The tasks that are evicted, or whose files were removed from outside, from now on.
+    /// Subscribes to the tasks that are evicted or whose files are deleted externally.
     #[must_use]
     pub fn removed(&self) -> broadcast::Receiver<TaskId> {
         self.removed.subscribe()
     }
 
-    /// Evicts what nobody has used for too long and what is over the limits. To be called every few seconds.
+    /// Evicts blobs that have been idle for too long or exceed the limits. Call this every few
+    /// seconds.
     pub async fn sweep(self: &Arc<Self>) {
         let store = Arc::clone(self);
-        // It fails only when the runtime is shutting down.
+        // This fails only when tokio is shutting down.
         drop(
             self.context
                 .jobs
@@ -358,14 +374,14 @@ impl Store {
         );
     }
 
-    /// [`Self::sweep`] as if it were `now`. Blocking.
+    /// Runs [`Self::sweep`] as of `now`. Blocking.
     pub fn sweep_at(&self, now: Instant) {
         self.context.memory.sweep(now);
         let _disk = lock(&self.context.disk);
         let usable = self.look_after();
         self.forget_missing();
         if matches!(usable, Err(StoreError::Unwritable { .. })) {
-            // What would be evicted could not be removed.
+            // The files of evicted blobs could not be removed.
             return;
         }
         self.note_room();
@@ -377,8 +393,9 @@ impl Store {
         );
     }
 
-    /// Ends what runs in the background and waits for it; of whole blobs whose syncing was put off, no more are begun with after some
-    /// seconds. Blobs that are still used can be used on, but their whole digest does not get any further.
+    /// Stops the background jobs and waits for them. Deferred syncs are started only during the
+    /// first few seconds. Blobs that are in use stay usable, but their whole-blob hash no longer
+    /// advances.
     pub async fn close(&self) {
         self.context.closing.get_or_init(Instant::now);
         self.context.stopping.store(true, Ordering::Relaxed);
@@ -386,7 +403,8 @@ impl Store {
         self.context.jobs.wait().await;
     }
 
-    /// The blob that is there already, if it can be gone on with; one that cannot and that nobody uses is removed.
+    /// Returns the existing blob if it can be resumed. Removes one that cannot be resumed and is
+    /// not in use.
     fn resume(&self, task: &TaskId, geometry: Geometry) -> Result<Option<Arc<Blob>>, StoreError> {
         let mut index = lock(&self.index);
         let Some(blob) = index.get(task) else {
@@ -416,8 +434,8 @@ impl Store {
         Ok(None)
     }
 
-    /// The limits, and the bytes that are free, on the disk as it is now: it may have been mounted, or have grown, since the
-    /// start. One that does not say how large it is counts as endless and empty.
+    /// Returns the limits and the free bytes for the current disk, which may have been mounted or
+    /// resized since startup. A disk that reports no size counts as unlimited and empty.
     fn limits(&self) -> (Limits, u64) {
         let (total_bytes, free_bytes) = self
             .context
@@ -427,7 +445,7 @@ impl Store {
         (self.context.settings.limits(total_bytes), free_bytes)
     }
 
-    /// Evicts until a blob of `wanted` bytes fits. The disk is locked.
+    /// Evicts blobs until `wanted` bytes fit. The caller holds the disk lock.
     fn make_room(&self, wanted: u64) -> Result<(), StoreError> {
         let (limits, free_bytes) = self.limits();
         let mut fits = true;
@@ -460,10 +478,10 @@ impl Store {
         })
     }
 
-    /// Evicts those that `choose` names. The disk is locked.
+    /// Evicts the blobs that `choose` returns. The caller holds the disk lock.
     fn evict(&self, choose: impl FnOnce(Vec<Candidate>) -> Vec<TaskId>, now: Instant) {
         let gone: Vec<Arc<Blob>> = {
-            // Under this lock nobody can get hold of a blob that nobody holds.
+            // While this lock is held, no caller can acquire an unused blob.
             let mut index = lock(&self.index);
             let pinned = lock(&self.pinned);
             let own = index.values().filter(|blob| !blob.is_borrowed());
@@ -484,13 +502,13 @@ impl Store {
         for blob in gone {
             self.erase(&blob);
             self.context.metrics.evictions.inc();
-            // Without a listener there is nobody to tell.
+            // Having no listener is not an error.
             let _ = self.removed.send(*blob.task());
             tracing::debug!(task = %blob.task(), "evicted");
         }
     }
 
-    /// Removes the files of a blob that is out of the index. The disk is locked.
+    /// Removes the files of a blob that has left the index. The caller holds the disk lock.
     fn erase(&self, blob: &Blob) {
         let place = blob.look(|state| state.place);
         blob.change(State::leave);
@@ -500,7 +518,8 @@ impl Store {
         }
     }
 
-    /// Tells the disk which blobs were used, so that a restart knows their order roughly. The disk is locked.
+    /// Records recent uses on disk, so that their rough order survives a restart. The caller holds
+    /// the disk lock.
     fn note_uses(&self) {
         let used: Vec<_> = {
             let index = lock(&self.index);
@@ -522,11 +541,11 @@ impl Store {
 
     fn used(&self, blob: &Arc<Blob>) {
         blob.look(State::touch);
-        // A partial that was found after a restart may be whole, or have a prefix that is not hashed yet.
+        // A recovered partial blob may be complete, or may have a prefix that is not hashed yet.
         verify::kick(blob);
     }
 
-    /// Whether blobs are being written.
+    /// Returns whether any blob is being written.
     pub fn is_fetching(&self) -> bool {
         let index = lock(&self.index);
         index
@@ -534,7 +553,7 @@ impl Store {
             .any(|blob| in_use(blob) && blob.look(|state| state.outcome()) == Outcome::Incomplete)
     }
 
-    /// Whether `blob` is the one that is known under its name.
+    /// Returns whether `blob` is the indexed blob for its task.
     fn knows(&self, blob: &Blob) -> bool {
         lock(&self.index)
             .get(blob.task())
@@ -556,7 +575,7 @@ impl std::fmt::Debug for Store {
     }
 }
 
-/// Whether anybody but the index holds the blob. The index must be locked.
+/// Returns whether the blob has a holder other than the index. The index must be locked.
 fn in_use(blob: &Arc<Blob>) -> bool {
     Arc::strong_count(blob) > 1
 }

@@ -1,4 +1,4 @@
-//! Which blobs have files in the cache directory, and in a container runtime's.
+//! Lists the blob files in the cache directory and in a container runtime's directory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,7 @@ use darter_tracker::Digest;
 use super::directory::{ALGORITHMS, Directory, check};
 use super::error::StoreError;
 
-/// Which of a blob's two files are in one place.
+/// Records which of a blob's two files exist in one subdirectory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pair {
     pub(super) bytes: bool,
@@ -26,15 +26,15 @@ impl Pair {
     }
 }
 
-/// What is on disk for one digest.
+/// The files on disk for one digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Found {
     pub(super) partial: Pair,
     pub(super) blobs: Pair,
 }
 
-/// Every digest that has a regular file, and which. Other names are left alone. The directory must have been opened just now: then
-/// those of the algorithms are there, and ours.
+/// Returns the regular files of every digest, ignoring other names. The directory must have just
+/// been opened, which guarantees that the algorithm subdirectories exist and are safe.
 pub(super) fn scan(directory: &Directory) -> Result<BTreeMap<Digest, Found>, StoreError> {
     let mut found: BTreeMap<Digest, Found> = BTreeMap::new();
     let read = |folder: &Path, algorithm, suffix| {
@@ -61,12 +61,13 @@ pub(super) fn scan(directory: &Directory) -> Result<BTreeMap<Digest, Found>, Sto
     Ok(found)
 }
 
-/// The blobs that have a journal although their bytes are a runtime's.
+/// Returns the borrowed blobs that have a journal.
 pub(super) fn borrowed(directory: &Directory) -> io::Result<Vec<Digest>> {
     digests(&directory.path().join("borrowed"), ".pieces")
 }
 
-/// The blobs in a directory of `<algorithm>/<hex>`, as container runtimes and OCI image layouts have it.
+/// Returns the blobs in a directory of `<algorithm>/<hex>`, the layout of container runtimes and
+/// OCI images.
 pub(super) fn lent(runtime: &Path) -> io::Result<Vec<Digest>> {
     digests(runtime, "")
 }
@@ -85,11 +86,12 @@ fn digests(top: &Path, suffix: &str) -> io::Result<Vec<Digest>> {
     Ok(found)
 }
 
-/// The blobs that the regular files of a directory are named after, and whether a name ends with `suffix`.
+/// Returns the digest that names each regular file in a directory, and whether the name ends with
+/// `suffix`.
 fn files(folder: &Path, algorithm: &str, suffix: &str) -> io::Result<Vec<(Digest, bool)>> {
     let mut found = Vec::new();
     let entries = match std::fs::read_dir(folder) {
-        // Nothing has been put there yet.
+        // Nothing has been stored there yet.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
         entries => entries?,
     };

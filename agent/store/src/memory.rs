@@ -1,8 +1,9 @@
-//! Pieces that have just come, kept in memory: most are hashed, given to a client and to peers within seconds.
+//! An in-memory cache of recently received pieces. Most are hashed and sent to a client and to
+//! peers within seconds.
 //!
-//! Holds pieces of blobs that are not whole yet, the last used first, within a bound over all blobs. What is here matched its proof
-//! when it came and was not on a disk since, so it is given without comparing it again. Whether a piece may be given at all is not
-//! known here: who asks has looked at the blob's state.
+//! This is one bounded LRU cache for all incomplete blobs. Its pieces matched their proofs on
+//! arrival and have not been read from disk, so they are served without another check. The caller
+//! must check the blob's state to see whether a piece may be served at all.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,20 +15,22 @@ use lru::LruCache;
 
 use super::verify::VerifiedPiece;
 
-/// A piece that nobody has read for this time is left to the disk.
+/// A piece that is not read for this long is dropped from memory.
 const KEPT: Duration = Duration::from_secs(10);
 
-/// A piece that takes more than this part of the memory is not kept: it would push out what many others are used for.
+/// A piece larger than the capacity divided by this is not cached, because it would displace many
+/// others.
 const PART_MAX: u64 = 2;
 
-/// Names one blob for as long as the process lives; one that was discarded and made anew is another.
+/// Identifies a blob for the lifetime of the process. A blob that is discarded and recreated gets a
+/// new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct BlobId(u64);
 
 /// The pieces of all blobs.
 pub(super) struct Memory {
     bytes_max: u64,
-    /// How many blobs have a name.
+    /// The number of ids issued.
     named: AtomicU64,
     shelf: Mutex<Shelf>,
 }
@@ -43,7 +46,7 @@ struct Kept {
 }
 
 impl Memory {
-    /// Room for this number of bytes.
+    /// Creates a cache that holds up to `bytes_max`.
     pub(super) fn new(bytes_max: u64) -> Self {
         Self {
             bytes_max,
@@ -55,12 +58,12 @@ impl Memory {
         }
     }
 
-    /// A name for a blob that is new.
+    /// Returns the id for a new blob.
     pub(super) fn name(&self) -> BlobId {
         BlobId(self.named.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Keeps a piece; others may have to go for it.
+    /// Caches a piece, evicting others if necessary.
     pub(super) fn keep(&self, blob: BlobId, piece: VerifiedPiece) {
         let bytes = piece.bytes().len() as u64;
         if bytes > self.bytes_max / PART_MAX {
@@ -80,7 +83,7 @@ impl Memory {
         while shelf.bytes > self.bytes_max && shelf.drop_oldest() {}
     }
 
-    /// A piece, if it is here; that counts as a use.
+    /// Returns a cached piece and marks it as used.
     pub(super) fn get(&self, blob: BlobId, piece: PieceIndex) -> Option<VerifiedPiece> {
         let mut shelf = lock(&self.shelf);
         let kept = shelf.pieces.get_mut(&(blob, piece))?;
@@ -88,12 +91,12 @@ impl Memory {
         Some(kept.piece.clone())
     }
 
-    /// A piece is not what it was believed to be.
+    /// Drops a piece that is no longer valid.
     pub(super) fn forget(&self, blob: BlobId, piece: PieceIndex) {
         lock(&self.shelf).drop_one(&(blob, piece));
     }
 
-    /// Nothing more of a blob is needed from here.
+    /// Drops all pieces of a blob.
     pub(super) fn forget_all(&self, blob: BlobId) {
         let mut shelf = lock(&self.shelf);
         let keys: Vec<_> = shelf
@@ -107,7 +110,7 @@ impl Memory {
         }
     }
 
-    /// Lets go of what nobody wants any more.
+    /// Drops the pieces that have expired.
     pub(super) fn sweep(&self, now: Instant) {
         let mut shelf = lock(&self.shelf);
         let old = |kept: &Kept| now.saturating_duration_since(kept.used) >= KEPT;

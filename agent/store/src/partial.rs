@@ -1,9 +1,9 @@
-//! The two open files of a blob: its bytes, written in place at their offsets, and its journal.
+//! The two open files of a blob: the data file, written in place, and the journal.
 //!
-//! Files are open while something is being done with a blob: an operation or a reader keeps them so. A cache of
-//! thousands of idle blobs holds no descriptor, and a file that was removed from outside is noticed at the next use.
+//! The files are open only while an operation or a reader uses the blob. A cache of thousands of
+//! idle blobs holds no descriptors, and an externally deleted file is detected at its next use.
 //!
-//! Not here: whether bytes are right. What comes from here is for [`super::verify`] alone.
+//! This module does not verify bytes. Only [`super::verify`] may use the bytes that it reads.
 
 use std::fs::File;
 use std::io::{self, IoSliceMut};
@@ -25,25 +25,25 @@ use super::error::StoreError;
 use super::journal;
 use super::verify::VerifiedPiece;
 
-/// So long a piece that was compared need not be compared again when the files are opened anew.
+/// How long a piece stays verified when its files are reopened.
 const COMPARED_FOR: Duration = Duration::from_secs(60);
 
 /// Longer than a tick of any kernel's clock.
 const TICK: Duration = Duration::from_millis(20);
 
-/// A blob's bytes and journal, open.
+/// The open data file and journal of a blob.
 pub(super) struct Files {
     pub(super) task: TaskId,
     pub(super) geometry: Geometry,
     bytes: File,
     journal: File,
-    /// The pieces whose bytes on disk were compared with their record since the files were opened, or were just written.
+    /// The pieces that were written, or verified against their record, since the files were opened.
     checked: Mutex<Bitmap>,
-    /// When the first of them may have been compared.
+    /// The earliest time at which any of them was verified.
     since: Instant,
-    /// Where that is left for whoever opens the files next.
+    /// Carries `checked` over to the next opening of the files.
     left: Arc<Left>,
-    /// Comparing once is not enough.
+    /// Whether every read must be verified again.
     suspect: AtomicBool,
 }
 
@@ -69,7 +69,8 @@ impl Files {
         }
     }
 
-    /// Opens what a former run has left of a blob; `None` if its journal is torn, or of another version or task.
+    /// Opens the files that an earlier run left. Returns `None` if the journal is torn, or belongs
+    /// to another version or task.
     pub(super) fn found(
         directory: &Directory,
         place: Place,
@@ -81,8 +82,8 @@ impl Files {
         Ok(geometry.map(|geometry| Self::new(task, geometry, pair, &Arc::default())))
     }
 
-    /// Makes the files of a new partial and takes the room for all of its bytes, so that a disk that is too small says so
-    /// before the first byte and not in the middle.
+    /// Creates the files of a new partial blob and reserves all its space. A disk that is too small
+    /// then fails before the first byte, not halfway.
     pub(super) fn create(
         directory: &Directory,
         task: TaskId,
@@ -111,7 +112,7 @@ impl Files {
         Ok(files)
     }
 
-    /// Takes the room for the whole blob, and cuts off what is past its end.
+    /// Reserves space for the whole blob, and truncates anything past its end.
     pub(super) fn allocate(&self) -> io::Result<()> {
         let length = self.geometry.length();
         if self.bytes.metadata()?.len() > length {
@@ -119,13 +120,14 @@ impl Files {
         }
         match rustix::fs::fallocate(&self.bytes, FallocateFlags::empty(), 0, length) {
             Ok(()) => Ok(()),
-            // The room cannot be taken beforehand on this file system.
+            // This file system does not support preallocation.
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.bytes.set_len(length),
             Err(errno) => Err(errno.into()),
         }
     }
 
-    /// Reads `length` bytes at `offset` into `into`, in the place of what it held; fewer only at the end of the file.
+    /// Replaces the contents of `into` with `length` bytes at `offset`. Reads fewer only at the end
+    /// of the file.
     pub(super) fn read(&self, offset: u64, length: usize, into: &mut Vec<u8>) -> io::Result<()> {
         into.clear();
         into.reserve_exact(length);
@@ -137,12 +139,13 @@ impl Files {
                 Err(errno) => return Err(errno.into()),
             }
         }
-        // The vector may have more room than was asked for.
+        // The vector's capacity may exceed the requested length.
         into.truncate(length);
         Ok(())
     }
 
-    /// The `length` bytes at `offset`, a chunk at most, if the kernel has all of them in memory: never waits for the disk.
+    /// Reads `length` bytes at `offset`, at most one chunk, if all are in the page cache. Never
+    /// waits for the disk.
     pub(super) fn read_cached(
         &self,
         buffers: &Arc<Buffers>,
@@ -152,7 +155,7 @@ impl Files {
         buffers.filled(length, |into| cached(&self.bytes, into, offset))
     }
 
-    /// Writes a piece's bytes, then its record. One at a time.
+    /// Writes a piece's bytes, then its record. Calls must not overlap.
     pub(super) fn write(&self, verified: &VerifiedPiece) -> io::Result<()> {
         let piece = verified.piece();
         self.bytes
@@ -163,7 +166,7 @@ impl Files {
         Ok(())
     }
 
-    /// Who vouches for a piece; `None` if the journal does not know it.
+    /// Returns the proof of a piece, or `None` if the journal has no record of it.
     pub(super) fn proof(&self, piece: PieceIndex) -> io::Result<Option<PieceProof>> {
         let mut record = [0; journal::RECORD_BYTES];
         match self
@@ -181,7 +184,7 @@ impl Files {
         }
     }
 
-    /// The same where that is in memory.
+    /// Returns the proof of a piece if its record is in the page cache.
     pub(super) fn proof_cached(&self, piece: PieceIndex) -> Option<PieceProof> {
         let mut record = [0; journal::RECORD_BYTES];
         let there = cached(&self.journal, &mut record, journal::slot(piece));
@@ -190,38 +193,39 @@ impl Files {
             .flatten()
     }
 
-    /// Every piece that the journal knows.
+    /// Returns all proofs in the journal.
     pub(super) fn proofs(&self) -> io::Result<Vec<(PieceIndex, PieceProof)>> {
         let bytes = read_journal(&self.journal, journal::length_max(&self.geometry))?;
         Ok(journal::read_records(&self.task, &self.geometry, &bytes))
     }
 
-    /// Forgets a piece.
+    /// Erases the record of a piece.
     pub(super) fn forget(&self, piece: PieceIndex) -> io::Result<()> {
         lock(&self.checked).remove(piece);
         self.journal
             .write_all_at(&[0; journal::RECORD_BYTES], journal::slot(piece))
     }
 
-    /// Whether a piece's bytes on disk are known to match since the files were opened.
+    /// Returns whether a piece has been verified since the files were opened.
     pub(super) fn is_checked(&self, piece: PieceIndex) -> bool {
         !self.suspect.load(Ordering::Relaxed) && lock(&self.checked).contains(piece)
     }
 
-    /// From now on no piece counts as checked.
+    /// Makes every piece count as unverified from now on.
     pub(super) fn distrust(&self) {
         self.suspect.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that a piece's bytes on disk match.
+    /// Marks a piece on disk as verified.
     pub(super) fn set_checked(&self, piece: PieceIndex) {
         lock(&self.checked).insert(piece);
     }
 
-    /// Lets the kernel forget a piece that was read for nobody: its memory is for what others on this host read.
+    /// Drops a piece that no client needs from the page cache, leaving the memory to other
+    /// processes.
     pub(super) fn let_go(&self, piece: PieceIndex) {
         let length = NonZeroU64::new(u64::from(self.geometry.piece_length(piece)));
-        // It is a hint.
+        // This is only a hint.
         let _ = rustix::fs::fadvise(
             &self.bytes,
             self.geometry.offset(piece),
@@ -232,19 +236,19 @@ impl Files {
 
     /// Makes both files durable.
     ///
-    /// The descriptors stay open and nothing is written through them afterwards, so that closing them has nothing left to
-    /// report (S7).
+    /// The descriptors stay open, but nothing is written through them afterwards. Closing them
+    /// therefore has no error left to report (S7).
     pub(super) fn sync(&self) -> io::Result<()> {
         self.bytes.sync_all()?;
         self.journal.sync_all()
     }
 
-    /// How many bytes the data file has.
+    /// Returns the length of the data file.
     pub(super) fn length(&self) -> io::Result<u64> {
         Ok(self.bytes.metadata()?.len())
     }
 
-    /// When the blob was last used, as far as the disk knows.
+    /// Returns the time of the last use, as recorded on disk.
     pub(super) fn used(&self) -> io::Result<SystemTime> {
         self.journal.metadata()?.modified()
     }
@@ -259,7 +263,8 @@ impl Drop for Files {
     }
 }
 
-/// Which pieces were compared when a blob's files were open last. What one client after the other asks for is not compared each time.
+/// The pieces that were verified when a blob's files were last open. This avoids verifying them
+/// again for each successive client.
 #[derive(Debug, Default)]
 pub(super) struct Left(Mutex<Option<Compared>>);
 
@@ -267,16 +272,16 @@ pub(super) struct Left(Mutex<Option<Compared>>);
 struct Compared {
     pieces: Bitmap,
     file: Stamp,
-    /// When the first of them may have been compared.
+    /// The earliest time at which any of them was verified.
     since: Instant,
 }
 
-/// An inode and when it was changed, which tell a file from another, and from itself before that.
+/// An inode and its modification time, which identify one version of one file.
 type Stamp = (u64, SystemTime);
 
 impl Left {
     fn put(&self, file: &File, pieces: Bitmap, since: Instant) {
-        // File systems count time in ticks: within one, another change would not show.
+        // File timestamps advance in ticks, so a second change within one tick would go unnoticed.
         let settled =
             stamp(file).filter(|(_, changed)| changed.elapsed().is_ok_and(|ago| ago > TICK));
         *lock(&self.0) = settled.map(|file| Compared {
@@ -286,7 +291,7 @@ impl Left {
         });
     }
 
-    /// What still counts for this file, and since when.
+    /// Returns the verified pieces and their time, if they are still valid for this file.
     fn take(&self, file: &File) -> Option<(Bitmap, Instant)> {
         let Compared {
             pieces,
@@ -302,7 +307,8 @@ fn stamp(file: &File) -> Option<Stamp> {
     Some((metadata.ino(), metadata.modified().ok()?))
 }
 
-/// Reads into the whole of `into`, if the kernel has all of it in memory, and this file system can say so.
+/// Fills `into` if all the bytes are in the page cache and the file system supports non-blocking
+/// reads.
 fn cached(file: &File, into: &mut [u8], offset: u64) -> bool {
     let length = into.len();
     let read = rustix::io::preadv2(

@@ -1,8 +1,9 @@
-//! What becomes of a blob on disk once something is known about it: published, poisoned, or less than it was.
+//! The on-disk transitions of a blob: publishing, poisoning, and losing a piece.
 //!
-//! A blob is published by syncing its files and moving both; readers and peers do not wait for that, since the bytes have
-//! matched and a crash before the move costs only hashing them once more. It is put off while others are being fetched, whose
-//! clients wait for the disk and the cores. Everything else here runs on blocking threads.
+//! Publishing syncs both files and moves them. Readers and peers do not wait for it: the bytes are
+//! verified, and a crash before the move only means hashing them again. It is deferred while other
+//! blobs are being fetched, because their clients need the disk and the CPU. Everything else here
+//! runs on blocking threads.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -18,16 +19,18 @@ use super::directory::Place;
 use super::partial::Files;
 use super::state::Outcome;
 
-/// How often is looked whether others are still being fetched, or the store closes.
+/// How often to check whether other fetches have finished or the store is closing.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// When the store closes, whole blobs are synced one after the other for so long, which leaves as much of what systemd and Kubernetes
-/// give an agent to stop (20 s) to the last of them and to what comes before. The others are hashed again at the next start.
+/// How long a closing store keeps starting syncs, one at a time. systemd and Kubernetes give an
+/// agent 20 s to stop, which must also cover the last sync and the earlier shutdown steps. The
+/// remaining blobs are hashed again at the next start.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
 
-/// The whole matched: readers get their last piece, then the blob is published.
+/// Marks a blob that matched its digest as complete, which releases the last piece to readers. Then
+/// publishes it.
 ///
-/// Returns `false` if the bytes have changed since they were hashed: then it has to be done again.
+/// Returns `false` if the bytes have changed since they were hashed, so hashing must start over.
 pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<Files>, generation: u64) -> bool {
     if !blob.change(|state| state.decide(generation, Outcome::Complete)) {
         return false;
@@ -46,9 +49,10 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<Files>, generation: u64) ->
     true
 }
 
-/// Publishes a blob when no others come, or when that is put off no longer. What is evicted meanwhile has nothing to be published.
+/// Publishes a blob once no other is being fetched, or the deferral expires. Skips a blob that is
+/// evicted in the meantime.
 ///
-/// The files stay open until then, so that who asks for the blob next finds its pieces compared.
+/// The files stay open until then, so the next reader finds the pieces already verified.
 async fn publish_later(context: Arc<Context>, blob: Weak<Blob>, files: Arc<Files>) {
     let until = Instant::now() + context.settings.put_off;
     while Instant::now() < until && !context.stopping.load(Ordering::Relaxed) {
@@ -62,10 +66,10 @@ async fn publish_later(context: Arc<Context>, blob: Weak<Blob>, files: Arc<Files
         }
     }
     if blob.strong_count() == 0 {
-        // Evicted: its room is free only when the files are closed.
+        // The blob was evicted, and its space is freed only when the files are closed.
         return;
     }
-    // One after the other: the disk has others to serve.
+    // Sync one blob at a time, because the disk has other users.
     let _turn = context.publishing.lock().await;
     if context
         .closing
@@ -79,20 +83,21 @@ async fn publish_later(context: Arc<Context>, blob: Weak<Blob>, files: Arc<Files
             publish(&blob, &files);
         }
     });
-    // It fails only when the runtime is shutting down.
+    // This fails only when tokio is shutting down.
     drop(published.await);
 }
 
 fn publish(blob: &Blob, files: &Files) {
     let synced = files.sync().inspect_err(|_| {
-        // The kernel may forget what it could not write, so what was compared in memory says nothing of the disk.
+        // The kernel may drop pages that it failed to write, so earlier checks do not apply to the
+        // disk.
         blob.look(|state| state.suspect = true);
         files.distrust();
     });
     if let Err(error) =
         synced.and_then(|()| relocate(blob, Outcome::Complete, Place::Partial, Place::Blobs))
     {
-        // It is served from where it is; after a restart it is hashed and published again.
+        // The blob is served from `partial/`. After a restart it is hashed and published again.
         tracing::warn!(task = %blob.task(), %error, "a blob that matched its digest could not be published");
     }
 }
@@ -108,7 +113,8 @@ fn relocate(blob: &Blob, wanted: Outcome, from: Place, to: Place) -> std::io::Re
         }
         let (directory, digest) = (&blob.context.directory, blob.task().digest());
         let moved = directory.relocate(from, to, digest).inspect_err(|_| {
-            // One of the two may have moved. If it cannot go back either, the next opening finds the blob gone.
+            // One file may have moved. If it cannot be moved back, the next open finds the blob
+            // gone.
             drop(directory.relocate(to, from, digest));
         })?;
         blob.look(|state| state.place = to);
@@ -117,21 +123,23 @@ fn relocate(blob: &Blob, wanted: Outcome, from: Place, to: Place) -> std::io::Re
     moved.sync()
 }
 
-/// The whole differs although every piece matched its proof: who signed what is kept for blame, the files go.
+/// Poisons a blob whose pieces match their proofs but which does not match its digest. Keeps the
+/// proofs for assigning blame, and removes the files.
 ///
-/// Returns `false` if the bytes have changed since they were hashed: then it has to be done again.
+/// Returns `false` if the bytes have changed since they were hashed, so hashing must start over.
 pub(super) fn poison(blob: &Arc<Blob>, files: &Files, generation: u64) -> bool {
     let proofs = files.proofs().unwrap_or_else(|error| {
         tracing::warn!(task = %blob.task(), %error, "who signed a poisoned blob cannot be read");
         Vec::new()
     });
-    // Whoever sees the outcome may create the blob anew under the same names, but not before these are free.
+    // A caller that sees the outcome may recreate the blob, but must wait until the file names are
+    // free.
     let _disk = lock(&blob.context.disk);
     let decided = blob.change(|state| {
         let decided = state.decide(generation, Outcome::Poisoned);
         if decided {
             state.blame = proofs;
-            // Counted before a reader can hear of it.
+            // Count it before a reader can see the outcome.
             blob.context.metrics.poisoned.inc();
         }
         decided
@@ -152,10 +160,11 @@ pub(super) fn poison(blob: &Arc<Blob>, files: &Files, generation: u64) -> bool {
     true
 }
 
-/// A held piece is not on disk as it was: it is dropped, everything else stays. A published blob becomes a partial again,
-/// since what will take the piece's place has not been hashed with the rest.
+/// Drops a piece that is corrupt on disk and keeps the rest. A published blob becomes partial
+/// again, because the replacement piece has not been hashed with the others.
 pub(super) fn lose(blob: &Blob, files: &Files, piece: PieceIndex) {
-    // The piece may be written when all is done: a crash must not find it among published bytes.
+    // Block rewrites of the piece until the end, so that a crash cannot leave it in a published
+    // blob.
     let _writing = lock(&blob.writing);
     if !blob.change(|state| state.lose(piece)) {
         return;
@@ -163,7 +172,7 @@ pub(super) fn lose(blob: &Blob, files: &Files, piece: PieceIndex) {
     blob.context.memory.forget(blob.id, piece);
     tracing::warn!(task = %blob.task(), piece = piece.0, "a piece of the cache has rotted and is dropped");
     if let Err(error) = files.forget(piece) {
-        // Its record still names other bytes, so the piece will be found rotten again.
+        // The record still does not match the bytes, so the corruption will be detected again.
         tracing::warn!(task = %blob.task(), %error, "the journal of a blob cannot be written");
     }
     if let Err(error) = demote(blob) {

@@ -1,15 +1,17 @@
-//! Streaming a blob in order while its pieces arrive in any.
+//! Streams a blob in order while its pieces arrive in any order.
 //!
-//! What a reader may see:
+//! These rules decide which bytes a reader sees:
 //!
-//! - any piece that matched its digest, as soon as it is there;
-//! - what this node gets from the registry itself, as it comes ([`Reader::run_ahead`]): there is nothing to compare it with before
-//!   the whole is here. It is compared with what was stored before more is given, since that may have come from elsewhere;
-//! - except the last one, when the range starts at the blob's first byte: it is given out once the whole has matched, so
-//!   that a client that wanted the whole blob never has the end of a wrong one. A range that starts later is part of
-//!   something that its client must check;
-//! - nothing before the whole has matched, where the configuration says so;
-//! - nothing of a poisoned blob.
+//! - A piece that matched its digest is available as soon as it is stored.
+//! - Bytes that this node fetches from the registry are available as they arrive
+//!   ([`Reader::run_ahead`]), because they cannot be verified before the blob is complete. They are
+//!   compared with the stored piece before the reader continues, since that piece may have come
+//!   from elsewhere.
+//! - If the range starts at the first byte, the last piece is withheld until the blob matches its
+//!   digest. A client that requested the whole blob thus never receives the end of a wrong one. A
+//!   client that starts later must verify the result itself.
+//! - If so configured, nothing is available until the blob matches its digest.
+//! - Nothing is available from a poisoned blob.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,8 +27,8 @@ use super::publish;
 use super::state::{Outcome, Progress};
 use super::verify::{self, VerifiedRange};
 
-/// Reads a range of a blob in order, waiting for pieces that are not there. Holds at most one chunk in memory, and the
-/// blob in the cache.
+/// Reads a range of a blob in order, waiting for missing pieces. It holds at most one chunk in
+/// memory, and keeps the blob from being evicted.
 pub struct Reader {
     blob: Arc<Blob>,
     progress: watch::Receiver<Progress>,
@@ -34,14 +36,14 @@ pub struct Reader {
     offset: u64,
     end: u64,
     from_start: bool,
-    /// What was given of the piece at its end before that was stored.
+    /// The bytes just before `offset` that were streamed before their piece was stored.
     ahead: Vec<Bytes>,
-    /// How many pieces the blob had lost when the reader was made.
+    /// The blob's count of lost pieces when the reader was created.
     lost: u64,
 }
 
 impl Blob {
-    /// A reader of the bytes in `range`; what is past the blob's end is cut off.
+    /// Returns a reader for `range`, clamped to the end of the blob.
     #[must_use]
     pub fn reader(self: &Arc<Self>, range: Range<u64>) -> Reader {
         let end = range.end.min(self.geometry().length());
@@ -59,12 +61,12 @@ impl Blob {
 }
 
 impl Reader {
-    /// The next bytes, at least one and at most 256 KiB; `None` at the end of the range. Waits for as long as it takes:
-    /// deadlines are the caller's. If the future is dropped, nothing is lost.
+    /// Returns the next 1 byte to 256 KiB, or `None` at the end of the range. Waits without a
+    /// timeout, so the caller sets deadlines. Cancel safe.
     ///
     /// # Errors
-    /// [`StoreError::Poisoned`], [`StoreError::Gone`], [`StoreError::Lost`] and [`StoreError::Differs`] end this reader, anything
-    /// else may be repeated.
+    /// [`StoreError::Poisoned`], [`StoreError::Gone`], [`StoreError::Lost`] and
+    /// [`StoreError::Differs`] end this reader. Other errors may be retried.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
         self.compare_ahead().await?;
         if self.offset >= self.end {
@@ -75,7 +77,7 @@ impl Reader {
         Ok(Some(chunk))
     }
 
-    /// Waits until what was given before it was stored is stored, and compares the two.
+    /// Waits until the bytes that were streamed early are stored, and compares the two.
     async fn compare_ahead(&mut self) -> Result<(), StoreError> {
         while !self.ahead.is_empty() {
             let waiting: u64 = self.ahead.iter().map(|bytes| bytes.len() as u64).sum();
@@ -96,8 +98,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Whether what is waited for may be given as it comes: all but the last piece of a whole blob, and nothing where everything
-    /// waits for the whole.
+    /// Returns whether the awaited piece may be streamed as it arrives. The last piece of a whole
+    /// blob may not, and no piece may with `verify_before_stream`.
     #[must_use]
     pub fn may_run_ahead(&self) -> bool {
         let begun = self.ahead.is_empty()
@@ -109,7 +111,8 @@ impl Reader {
             && !self.blob.context.settings.verify_before_stream
     }
 
-    /// Takes bytes that follow the [offset](Self::offset), from the piece there, and gives those of them that are in the range.
+    /// Accepts bytes of the current piece that start at the [offset](Self::offset). Returns those
+    /// within the range.
     pub fn run_ahead(&mut self, mut bytes: Bytes) -> Bytes {
         let left = self.end - self.offset;
         bytes.truncate(usize::try_from(left).unwrap_or(usize::MAX));
@@ -118,7 +121,7 @@ impl Reader {
         bytes
     }
 
-    /// Bytes of `piece` from `start` on, but none from `end` on, once they are there.
+    /// Waits for `piece` and returns its next bytes within `start..end`.
     async fn stored(
         &mut self,
         piece: PieceIndex,
@@ -152,14 +155,15 @@ impl Reader {
                 Some(range) => range.into_bytes(),
                 None => self.elsewhere(&files, piece, start, end - start).await?,
             };
-            // A piece that was dropped and written again while it was read may be half of each.
+            // A piece that was dropped and rewritten during the read may be a mix of both versions.
             if self.admit(piece)? == Some(lost) {
                 return Ok(chunk);
             }
         }
     }
 
-    /// The piece that is read or waited for; the last one of the range at its end.
+    /// Returns the piece that is being read or awaited. At the end of the range, this is its last
+    /// piece.
     #[must_use]
     pub fn position(&self) -> PieceIndex {
         let offset = if self.offset >= self.end {
@@ -170,19 +174,19 @@ impl Reader {
         self.blob.geometry().piece_at(offset)
     }
 
-    /// The position in bytes from the start of the blob: everything of the range before it has been given out.
+    /// Returns the offset in the blob. All earlier bytes of the range have been returned.
     #[must_use]
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// The blob that is read.
+    /// Returns the blob that is being read.
     #[must_use]
     pub fn blob(&self) -> &Arc<Blob> {
         &self.blob
     }
 
-    /// The next bytes of a piece, on a thread that may block.
+    /// Reads the next bytes of a piece on a blocking thread.
     async fn elsewhere(
         &self,
         files: &Arc<Files>,
@@ -212,7 +216,8 @@ impl Reader {
         Ok(Arc::clone(self.files.insert(files)))
     }
 
-    /// Whether a piece may be given now, and how many the blob has lost until then; `None` if it is to be waited for.
+    /// Returns the blob's count of lost pieces if `piece` may be served now, or `None` if the
+    /// reader must wait.
     fn admit(&self, piece: PieceIndex) -> Result<Option<u64>, StoreError> {
         let before_stream = self.blob.context.settings.verify_before_stream;
         self.blob.look(|state| {
@@ -223,7 +228,7 @@ impl Reader {
             if open && state.held().contains(piece) {
                 Ok(Some(state.lost()))
             } else if state.lost() > self.lost {
-                // Whoever pulls may believe that the piece is still there; waiting for it might have no end.
+                // The pull may assume that the piece is still stored, so the wait might never end.
                 Err(StoreError::Lost)
             } else {
                 Ok(None)

@@ -1,8 +1,8 @@
-//! What a restart finds on disk.
+//! Recovers the cache from disk at startup.
 //!
-//! Published blobs are believed by name and size; their pieces are compared when they are used. Pieces of partials are
-//! compared here, for as long as [`CHECKING_MAX`] lasts, and when they are used if that was not enough: after `kill -9`
-//! all of them are right, after a power cut those that are not are dropped.
+//! Published blobs are trusted by name and size, and their pieces are verified on use. Pieces of
+//! partial blobs are verified here for up to [`CHECKING_MAX`], and the rest on use. All of them are
+//! intact after `kill -9`. After a power cut, the corrupt ones are dropped.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,16 +20,17 @@ use super::listing::{self, Found, Pair};
 use super::partial::Files;
 use super::{Context, verify};
 
-/// For how long pieces are compared before the agent starts: at 2 GiB/s from the page cache several GiB, and never
-/// longer than a restart may take.
+/// How long pieces are verified at startup. This covers several GiB at 2 GiB/s from the page cache,
+/// without delaying a restart too much.
 const CHECKING_MAX: Duration = Duration::from_secs(2);
 
-/// What is made of one digest's files.
+/// The classification of one digest's files.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Published,
     Partial,
-    /// A crash came between the two renames of a move; both files are whole and were synced before it.
+    /// A crash occurred between the two renames of a move. Both files are complete and were synced
+    /// before it.
     HalfMoved,
     Rubbish,
 }
@@ -51,7 +52,7 @@ fn judge(found: &Found) -> Verdict {
     }
 }
 
-/// A blob that was found, and when it was last used.
+/// A recovered blob and the time of its last use.
 struct Kept {
     files: Files,
     held: Bitmap,
@@ -68,11 +69,12 @@ pub(super) fn recover(context: &Arc<Context>) -> Result<BTreeMap<TaskId, Arc<Blo
         match inspect(directory, digest, &found, deadline) {
             Ok(Some(blob)) => kept.push(blob),
             Ok(None) => {}
-            // One blob that cannot be read is no reason to go without the others.
+            // One unreadable blob does not affect the others.
             Err(error) => tracing::warn!(%digest, %error, "a blob of the cache is left out"),
         }
     }
-    // Time counts from the last use of anything, so that neither a night's rest nor a jump of the clock ages the cache.
+    // Measure idle time from the newest use of any blob, so that neither downtime nor a clock jump
+    // ages the cache.
     let newest = kept
         .iter()
         .map(|blob| blob.used)
@@ -124,7 +126,7 @@ fn inspect(
     } else {
         found.blobs
     };
-    // Nothing can be removed from a read-only disk, but what is published there can be read.
+    // Nothing can be removed from a read-only disk, but its published blobs are still readable.
     if verdict != Verdict::HalfMoved && rest != Pair::default() {
         directory.remove(other, &digest)?;
     }

@@ -1,7 +1,8 @@
-//! Compares what lies in the cache with its proofs now and then: a bit that the disk has flipped is found before somebody wants it.
+//! Periodically verifies cached pieces against their proofs, to find disk corruption before a
+//! client does.
 //!
-//! Not here: where the right piece comes from (see `pull::repair`), and what a container runtime keeps, which is compared when it
-//! is read.
+//! `pull::repair` fetches the replacements. A container runtime's blobs are not scrubbed, but are
+//! verified when they are read.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -15,12 +16,12 @@ use super::blob::Blob;
 use super::state::{Outcome, State};
 use super::{Store, in_use, publish, verify};
 
-/// How often is looked whether a pull is over.
+/// How often to check whether pulls have finished.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 impl Store {
-    /// Compares the blob whose turn came longest ago, if that is `every` or more; tells whether there was one. What is read counts
-    /// towards `limit`.
+    /// Verifies the least recently scrubbed blob, if at least `every` has passed since. Returns
+    /// whether a blob was due. Reads count towards `limit`.
     pub async fn scrub(&self, every: Duration, limit: &RateLimit) -> bool {
         let Some(blob) = self.stale(every) else {
             return false;
@@ -28,11 +29,11 @@ impl Store {
         let mut piece = PieceIndex(0);
         loop {
             limit.clear().await;
-            // Those who wait for a pull have the disk.
+            // Pulls have priority for the disk.
             while self.is_fetching() {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
-            // Between two pieces it may be evicted.
+            // The blob may be evicted between two pieces.
             let Some(blob) = blob
                 .upgrade()
                 .filter(|blob| blob.geometry().contains(piece))
@@ -40,16 +41,16 @@ impl Store {
                 return true;
             };
             limit.count(u64::from(blob.geometry().piece_length(piece)));
-            // It fails only when the runtime is shutting down.
+            // This fails only when tokio is shutting down.
             if blob.scrub(piece).await.is_ok_and(|is_right| !is_right) {
-                // The rest is compared when it is whole again.
+                // The rest is verified once the blob is complete again.
                 return true;
             }
             piece.0 += 1;
         }
     }
 
-    /// Takes the next whole blob that nobody uses, and notes that its turn has come.
+    /// Returns the next complete, unused blob that is due, and marks it as scrubbed.
     fn stale(&self, every: Duration) -> Option<Weak<Blob>> {
         let now = Instant::now();
         let index = lock(&self.index);
@@ -66,7 +67,8 @@ impl Store {
         Some(Arc::downgrade(blob))
     }
 
-    /// The blobs that have lost pieces to the disk since this was last asked and that nobody is pulling, with their lengths.
+    /// Returns the blobs that have lost pieces since the last call and are not being pulled, with
+    /// their lengths.
     pub fn take_damaged(&self) -> Vec<(TaskId, u64)> {
         let index = lock(&self.index);
         let damaged = index
@@ -79,7 +81,7 @@ impl Store {
 }
 
 impl Blob {
-    /// Compares a piece on the disk with its proof, and drops it if it is another; tells whether it was right.
+    /// Verifies a piece on disk and drops it if it is corrupt. Returns whether it was intact.
     async fn scrub(self: &Arc<Self>, piece: PieceIndex) -> Result<bool, super::StoreError> {
         let blob = Arc::clone(self);
         let compared = self.context.blocking(move || {

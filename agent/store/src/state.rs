@@ -1,4 +1,5 @@
-//! What is known of one blob in memory, and how that may change. One value, changed under one lock, without IO.
+//! The in-memory state of one blob and its transitions. It is one value behind one lock, and does
+//! no I/O.
 //!
 //! ```text
 //! Incomplete --whole digest matches--> Complete --a piece rots--> Incomplete
@@ -14,30 +15,31 @@ use super::directory::Place;
 use super::error::StoreError;
 use super::verify::Whole;
 
-/// What has become of a blob.
+/// The status of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Pieces are missing, or the whole has not been compared with its digest.
+    /// Pieces are missing, or the blob has not been checked against its digest.
     Incomplete,
-    /// All bytes are there and match the digest.
+    /// All bytes are stored and match the digest.
     Complete,
-    /// All bytes are there and do not match. Nothing is served from it; it stays so until it is discarded.
+    /// All bytes arrived but do not match the digest. The blob is not served, and stays poisoned
+    /// until it is discarded.
     Poisoned,
-    /// Discarded, evicted, or removed from outside. This value will not change any more.
+    /// Discarded, evicted, or deleted externally. This status is final.
     Gone,
 }
 
-/// How far a blob is, for those who wait on it.
+/// The progress of a blob, as its subscribers see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// How many held pieces were dropped because they rotted on the disk. When this grows, look at
-    /// [`Blob::held`](super::Blob::held) again: a piece that was there has to be fetched.
+    /// The number of pieces that were dropped as corrupt. When it grows, check
+    /// [`Blob::held`](super::Blob::held) again, because a stored piece has to be fetched again.
     pub lost: u64,
-    /// What has become of it.
+    /// The blob's status.
     pub outcome: Outcome,
 }
 
-/// The next step of hashing the whole.
+/// The next step of hashing the whole blob.
 pub(super) struct Turn {
     pub(super) generation: u64,
     pub(super) hasher: Whole,
@@ -45,12 +47,12 @@ pub(super) struct Turn {
     pub(super) piece: Option<PieceIndex>,
 }
 
-/// How far the whole has been hashed.
+/// The progress of hashing the whole blob.
 struct Hashing {
-    /// Grows when a piece that was hashed is dropped: what a thread then brings back is worthless.
+    /// Incremented when a hashed piece is dropped, which invalidates any step in progress.
     generation: u64,
     next: PieceIndex,
-    /// `None` while a thread has it, so there are never two.
+    /// `None` while a thread holds it, so only one thread hashes at a time.
     hasher: Option<Whole>,
 }
 
@@ -64,21 +66,21 @@ pub(super) struct State {
     hashing: Hashing,
     used: LastUse,
     used_on_disk: bool,
-    /// Where the files are.
+    /// The location of the files.
     pub(super) place: Place,
-    /// The disk failed to take what the kernel had accepted: pieces are compared each time they are read.
+    /// Whether a sync failed. Pieces are then verified on every read.
     pub(super) suspect: bool,
-    /// When its files were last looked through, or how long they are known.
+    /// The time of the last scrub, or else the time at which the blob was loaded.
     pub(super) compared: Instant,
-    /// Pieces have rotted, and nobody was told of it yet.
+    /// Whether pieces were lost and this has not been reported yet.
     damaged: bool,
-    /// Who vouched for what in a poisoned blob.
+    /// The proofs of a poisoned blob.
     pub(super) blame: Vec<(PieceIndex, PieceProof)>,
 }
 
-/// When a blob was last used: an instant, less what had passed before that.
+/// The time of a blob's last use, as an instant minus a duration.
 ///
-/// An `Instant` of before this process cannot be had, and wall clocks jump.
+/// An `Instant` from before this process is not available, and wall clocks jump.
 #[derive(Clone, Copy, Debug)]
 struct LastUse {
     at: Instant,
@@ -137,7 +139,7 @@ impl State {
         self.outcome
     }
 
-    /// An error if nothing of the blob may be given out or taken in any more.
+    /// Returns an error if the blob can no longer serve or accept pieces.
     pub(super) fn usable(&self) -> Result<(), StoreError> {
         match self.outcome {
             Outcome::Incomplete | Outcome::Complete => Ok(()),
@@ -150,7 +152,7 @@ impl State {
         self.lost
     }
 
-    /// How long the blob has not been used.
+    /// Returns the time since the blob was last used.
     pub(super) fn idle(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.used.at)
             .saturating_add(self.used.before)
@@ -164,17 +166,17 @@ impl State {
         self.used_on_disk = false;
     }
 
-    /// Whether the blob was used since this was last asked.
+    /// Returns whether the blob was used since the last call.
     pub(super) fn take_used(&mut self) -> bool {
         !std::mem::replace(&mut self.used_on_disk, true)
     }
 
-    /// Whether pieces are missing that have rotted since this was last asked.
+    /// Returns whether the blob is incomplete and has lost pieces since the last call.
     pub(super) fn take_damaged(&mut self) -> bool {
         self.outcome == Outcome::Incomplete && std::mem::take(&mut self.damaged)
     }
 
-    /// Whether a piece may be given to a peer, which counts as a use.
+    /// Checks that a piece may be served to a peer, and marks the blob as used.
     pub(super) fn give(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
         match self.usable() {
             Err(StoreError::Poisoned) => Err(StoreError::Poisoned),
@@ -186,7 +188,7 @@ impl State {
         }
     }
 
-    /// A piece is on disk. An error if the blob takes none any more.
+    /// Records that a piece is on disk. Fails if the blob no longer accepts pieces.
     pub(super) fn arrived(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
         self.usable()?;
         self.held.insert(piece);
@@ -194,7 +196,7 @@ impl State {
         Ok(())
     }
 
-    /// A held piece is not what it was. Tells whether it was held at all.
+    /// Drops a corrupt piece. Returns whether it was held.
     pub(super) fn lose(&mut self, piece: PieceIndex) -> bool {
         if self.usable().is_err() || !self.held.remove(piece) {
             return false;
@@ -213,7 +215,7 @@ impl State {
         true
     }
 
-    /// Whether there is something to hash and nobody at it.
+    /// Returns whether there is data to hash and no thread is hashing.
     pub(super) fn has_turn(&self) -> bool {
         let next = self.hashing.next;
         self.outcome == Outcome::Incomplete
@@ -221,7 +223,7 @@ impl State {
             && (next.0 == self.pieces || self.held.contains(next))
     }
 
-    /// Takes the next step of hashing the whole.
+    /// Claims the next step of hashing the whole blob.
     pub(super) fn take_turn(&mut self) -> Option<Turn> {
         if !self.has_turn() {
             return None;
@@ -236,7 +238,7 @@ impl State {
         })
     }
 
-    /// Brings the hasher back, one piece further if `advanced`.
+    /// Puts the hasher back, one piece further if `advanced`.
     pub(super) fn end_turn(&mut self, generation: u64, hasher: Whole, advanced: bool) {
         if generation != self.hashing.generation {
             if self.hashing.hasher.is_none() {
@@ -250,7 +252,8 @@ impl State {
         }
     }
 
-    /// The whole was compared with its digest. Tells whether that still says something about the bytes that are held.
+    /// Records the result of the digest check. Returns whether it still applies to the stored
+    /// bytes.
     pub(super) fn decide(&mut self, generation: u64, outcome: Outcome) -> bool {
         if self.outcome != Outcome::Incomplete
             || generation != self.hashing.generation
@@ -263,7 +266,7 @@ impl State {
         true
     }
 
-    /// The blob is not in the cache any more. A poisoned one stays poisoned, for its readers.
+    /// Marks the blob as gone. A poisoned blob stays poisoned, so that its readers see the reason.
     pub(super) fn leave(&mut self) {
         if self.outcome != Outcome::Poisoned {
             self.outcome = Outcome::Gone;

@@ -1,7 +1,9 @@
-//! The disk under the cache: taken when it can be, given up when it cannot, and looked at again every few seconds.
+//! Monitors the disk under the cache. The disk is used while it works, and is checked every few
+//! seconds.
 //!
-//! People empty cache directories, and disks fill up or turn read-only, while the agent runs and before it starts. None of
-//! that ends the agent: without a disk nothing is cached, and what clients ask for passes through.
+//! Users empty cache directories, and disks fill up or become read-only, both before and after
+//! startup. None of this stops the agent. Without a disk, nothing is cached and requests pass
+//! through.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,21 +19,21 @@ use super::evict::Limits;
 use super::state::State;
 use super::{Store, borrowed, in_use, recover};
 
-/// How the cache is, for those who watch it.
+/// The health of the cache, for monitoring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
-    /// Why nothing can be written, and what helps; `None` if all is well.
+    /// The reason the cache is unwritable and the remedy, or `None` if it is healthy.
     pub fault: Option<String>,
-    /// Bytes that all blobs take together, partial ones counted whole.
+    /// The total size of all blobs, with partial ones counted in full.
     pub held_bytes: u64,
-    /// Bytes that they may take.
+    /// The limit on that size.
     pub max_bytes: u64,
-    /// Bytes that are free on the file system, if it says so.
+    /// The free bytes on the file system, if it reports them.
     pub free_bytes: Option<u64>,
 }
 
 impl Store {
-    /// How the cache is now. A fault is noticed when something is to be written, and with each [sweep](Self::sweep).
+    /// Returns the current health. Faults are detected on writes and by each [sweep](Self::sweep).
     #[must_use]
     pub fn health(&self) -> Health {
         let held_bytes = lock(&self.index)
@@ -48,7 +50,7 @@ impl Store {
             .context
             .settings
             .limits(size.map_or(0, |(total, _)| total));
-        // What is held can make room.
+        // Stored blobs can be evicted to free space.
         let crowded = free_bytes.filter(|free| free.saturating_add(held_bytes) <= min_free_bytes);
         let crowded = crowded.map(|free| {
             let path = self.context.directory.path().display();
@@ -68,24 +70,24 @@ impl Store {
         }
     }
 
-    /// Opens the directory and finds what is in it. Blocking.
+    /// Opens the directory and recovers its contents. Blocking.
     fn take_disk(&self) -> Result<(), StoreError> {
         let directory = &self.context.directory;
         directory.open()?;
-        // What cannot be listed is tried again as a whole.
+        // If the listing fails, the next attempt starts over.
         let mut found = recover::recover(&self.context).inspect_err(|_| directory.close())?;
         borrowed::recover(&self.context, &mut found);
         tracing::info!(blobs = found.len(), dir = %directory.path().display(), "the cache is open");
         let mut index = lock(&self.index);
         for (task, blob) in found {
-            // Who uses a blob of the directory that was here before goes on with that.
+            // Blobs from the previous directory stay valid for their users.
             index.entry(task).or_insert(blob);
         }
         Ok(())
     }
 
-    /// Takes the directory again where it was removed, replaced or mended, and sees whether it can be written. Blocking; the disk is
-    /// locked.
+    /// Reopens the directory if it was removed, replaced or fixed, and checks that it is writable.
+    /// Blocking. The caller holds the disk lock.
     pub(super) fn try_disk(&self) -> Result<(), StoreError> {
         if !self.context.directory.is_there() {
             self.take_disk()?;
@@ -93,14 +95,14 @@ impl Store {
         self.context.directory.probe()
     }
 
-    /// The same, and says so when that has changed.
+    /// Checks the disk and logs any change in its state.
     pub(super) fn look_after(&self) -> Result<(), StoreError> {
         let usable = self.try_disk();
         self.note(usable.as_ref().err());
         usable
     }
 
-    /// Says once that others have filled the disk, and once that there is room again.
+    /// Logs once when other data fills the disk, and once when there is space again.
     pub(super) fn note_room(&self) {
         if lock(&self.fault).is_some() {
             return;
@@ -115,7 +117,7 @@ impl Store {
         }
     }
 
-    /// Says once what is wrong, and once that it is over.
+    /// Logs a fault once, and its end once.
     pub(super) fn note(&self, error: Option<&StoreError>) {
         let new =
             error.map(|error| format!("nothing is cached, and requests pass through: {error}"));
@@ -130,8 +132,8 @@ impl Store {
         *fault = new;
     }
 
-    /// Takes out the blobs whose files somebody removed. Those in use are left to their users, who may have the files open. The disk
-    /// is locked.
+    /// Removes the blobs whose files were deleted externally. Blobs in use are skipped, because
+    /// their files may be open. The caller holds the disk lock.
     pub(super) fn forget_missing(&self) {
         let idle: Vec<Arc<Blob>> = {
             let index = lock(&self.index);
@@ -142,7 +144,7 @@ impl Store {
                 .collect()
         };
         let missing: Vec<Arc<Blob>> = idle.into_iter().filter(|blob| !blob.is_there()).collect();
-        // What a container runtime deletes is its own.
+        // A container runtime is free to delete its own blobs.
         let removed = missing.iter().filter(|blob| !blob.is_borrowed()).count();
         if removed > 0 {
             tracing::warn!(
@@ -155,17 +157,18 @@ impl Store {
         }
     }
 
-    /// Forgets a blob whose files somebody removed, and tells of it. The disk is locked.
+    /// Removes a blob whose files were deleted, and notifies listeners. The caller holds the disk
+    /// lock.
     pub(super) fn take_out(&self, task: &TaskId) {
         let blob = lock(&self.index).remove(task);
         if let Some(blob) = blob {
             self.erase(&blob);
-            // Without a listener there is nobody to tell.
+            // Having no listener is not an error.
             let _ = self.removed.send(*task);
         }
     }
 
-    /// Takes out a blob whose files are not what they should be. Blocking; the disk is not locked.
+    /// Removes a blob whose files are missing or damaged. Blocking. Takes the disk lock.
     pub(super) fn forget(&self, blob: &Blob) {
         let _disk = lock(&self.context.disk);
         if self.knows(blob) {

@@ -1,13 +1,14 @@
-//! The only place that says that bytes are right.
+//! The only module that declares bytes correct.
 //!
-//! Nobody else can make a `VerifiedPiece` or a `VerifiedRange`: the write path takes the one and the read path the
-//! other, so bytes that were not compared with a digest cannot get to the disk, to a peer or out of the cache to a client.
+//! No other module can construct a `VerifiedPiece` or a `VerifiedRange`. The write path requires
+//! the first and the read path the second, so unverified bytes cannot reach the disk, a peer or a
+//! client of the cache.
 //!
-//! A piece is compared with the BLAKE3 digest that its proof names when it arrives, and again when it is read back from
-//! files that were opened since; what `memory` has kept was not on a disk, and is not compared again. The whole blob's
-//! SHA-256 or SHA-512 runs along in order, from memory where it can.
+//! A piece is checked against the BLAKE3 digest in its proof on arrival, and again when it is read
+//! from reopened files. Pieces in `memory` have not been read from disk and are not checked again.
+//! The SHA-256 or SHA-512 of the whole blob is computed incrementally, from memory where possible.
 //!
-//! Not here: whether a proof was signed by a member; that is checked before a piece is given to the store.
+//! The caller verifies that a member signed the proof before it passes a piece to the store.
 
 use std::io;
 use std::sync::Arc;
@@ -24,11 +25,11 @@ use super::partial::Files;
 use super::publish;
 use super::state::Turn;
 
-/// What is read from the disk at once: large enough that system calls do not show, small enough that a thousand readers
-/// fit into memory.
+/// The size of one disk read. It makes system call overhead negligible, while a thousand readers
+/// still fit in memory.
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Bytes with their digest, which only hashing gives: who has them need not hash them again.
+/// Bytes with their digest. Only hashing can construct this, so the holder need not hash again.
 #[derive(Clone, Debug)]
 pub struct Hashed {
     bytes: Bytes,
@@ -36,10 +37,11 @@ pub struct Hashed {
 }
 
 impl Hashed {
-    /// Hashes a piece: a chunk at once, which takes less time than to wake another thread; more on a thread that may block.
+    /// Hashes a piece. Up to one chunk is hashed inline, which is faster than waking a thread.
+    /// Larger pieces go to a blocking thread.
     ///
     /// # Errors
-    /// [`StoreError::Stopped`] if the runtime ends.
+    /// [`StoreError::Stopped`] if tokio is shutting down.
     pub async fn of(bytes: Bytes) -> Result<Self, StoreError> {
         if bytes.len() <= CHUNK_BYTES {
             return Ok(Self::now(bytes));
@@ -55,13 +57,13 @@ impl Hashed {
         }
     }
 
-    /// The digest of the bytes.
+    /// Returns the digest of the bytes.
     #[must_use]
     pub fn digest(&self) -> PieceDigest {
         self.digest
     }
 
-    /// How many bytes it is.
+    /// Returns the number of bytes.
     #[must_use]
     pub fn length(&self) -> u64 {
         self.bytes.len() as u64
@@ -81,7 +83,7 @@ pub(super) struct VerifiedRange {
     bytes: Bytes,
 }
 
-/// The bytes on disk are not those that the journal speaks of, or cannot be read.
+/// The bytes on disk do not match the journal, or cannot be read.
 #[derive(Debug)]
 pub(super) struct Rotten;
 
@@ -109,7 +111,7 @@ impl VerifiedPiece {
         (self.proof, self.bytes)
     }
 
-    /// At most `length` bytes of it, and no more than a chunk, from `offset` of the blob on.
+    /// Returns up to `length` bytes, at most one chunk, starting at blob offset `offset`.
     pub(super) fn range(&self, geometry: &Geometry, offset: u64, length: u64) -> VerifiedRange {
         let from = (offset - geometry.offset(self.piece)) as usize;
         let length = part_length(geometry, self.piece, offset, length);
@@ -125,7 +127,7 @@ impl VerifiedRange {
     }
 }
 
-/// Compares what was received with its proof.
+/// Verifies a received piece against its proof.
 pub(super) fn received(
     geometry: &Geometry,
     piece: PieceIndex,
@@ -143,7 +145,8 @@ pub(super) fn received(
     })
 }
 
-/// Reads a whole piece back for a peer, and compares it with its record unless that has been done of late: the peer compares it too.
+/// Reads a whole piece for a peer. Skips verification if the piece was verified recently, since the
+/// peer checks it too.
 pub(super) fn stored(files: &Files, piece: PieceIndex) -> Result<VerifiedPiece, Rotten> {
     let proof = files.proof(piece)?.ok_or(Rotten)?;
     let mut bytes = Vec::new();
@@ -155,7 +158,7 @@ pub(super) fn stored(files: &Files, piece: PieceIndex) -> Result<VerifiedPiece, 
     whole_piece(files, piece, proof, bytes.into())
 }
 
-/// The same without waiting for the disk, as [`at_hand`].
+/// Reads a whole piece without waiting for the disk, like [`at_hand`].
 pub(super) fn stored_at_hand(
     files: &Files,
     buffers: &Arc<Buffers>,
@@ -191,8 +194,8 @@ fn whole_piece(
     Ok(verified)
 }
 
-/// The part of a piece that begins at `offset` of the blob and has at most `length` bytes. The piece is compared with its
-/// record, if that has not been done since its files were opened.
+/// Reads up to `length` bytes of a piece, starting at blob offset `offset`. Verifies the piece
+/// first, unless that was done since its files were opened.
 pub(super) fn range(
     files: &Files,
     piece: PieceIndex,
@@ -219,8 +222,8 @@ pub(super) fn range(
     }
 }
 
-/// The same without waiting for the disk, and without more than a chunk's work: `None` where it would take either. Another
-/// thread is not asked for what takes less time than its waking.
+/// Reads part of a piece inline, which is faster than waking a thread. Returns `None` if that would
+/// wait for the disk or process more than one chunk.
 pub(super) fn at_hand(
     files: &Files,
     buffers: &Arc<Buffers>,
@@ -237,7 +240,7 @@ pub(super) fn at_hand(
         .map(|bytes| VerifiedRange { bytes })
 }
 
-/// How many of `length` bytes from `offset` of the blob on are of the piece, and of one chunk.
+/// Clamps `length` at blob offset `offset` to the end of the piece and to one chunk.
 fn part_length(geometry: &Geometry, piece: PieceIndex, offset: u64, length: u64) -> usize {
     let end = geometry.offset(piece) + u64::from(geometry.piece_length(piece));
     end.saturating_sub(offset)
@@ -245,7 +248,7 @@ fn part_length(geometry: &Geometry, piece: PieceIndex, offset: u64, length: u64)
         .min(CHUNK_BYTES as u64) as usize
 }
 
-/// Reads a piece back in chunks, shows each to `see`, and compares the whole piece with its record.
+/// Reads a piece in chunks, passes each to `see`, and verifies the piece against its record.
 pub(super) fn compare(
     files: &Files,
     piece: PieceIndex,
@@ -286,16 +289,16 @@ fn read_chunks(files: &Files, piece: PieceIndex, mut see: impl FnMut(&[u8])) -> 
 /// The running digest of a whole blob.
 #[derive(Clone)]
 pub enum Whole {
-    /// One by SHA-256.
+    /// A SHA-256 hasher.
     Sha256(Sha256),
-    /// One by SHA-512.
+    /// A SHA-512 hasher.
     Sha512(Sha512),
-    /// A file whose digest nobody knows. Each piece has matched its proof, and there is nothing else to compare with.
+    /// A file with no known digest. Its pieces can only be checked against their proofs.
     Unknown,
 }
 
 impl Whole {
-    /// A hasher of the algorithm that `digest` is of.
+    /// Creates a hasher for the algorithm of `digest`.
     pub fn new(digest: &Digest) -> Self {
         match TaskId::blob(*digest).content() {
             Some(Digest::Sha256(_)) => Self::Sha256(Sha256::new()),
@@ -304,7 +307,7 @@ impl Whole {
         }
     }
 
-    /// Takes the next bytes.
+    /// Hashes the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         match self {
             Self::Sha256(hasher) => hasher.update(bytes),
@@ -313,7 +316,7 @@ impl Whole {
         }
     }
 
-    /// Whether all bytes were those of the digest.
+    /// Returns whether the hashed bytes match `digest`.
     pub fn matches(self, digest: &Digest) -> bool {
         let Some(content) = TaskId::blob(*digest).content() else {
             return matches!(self, Self::Unknown);
@@ -326,15 +329,17 @@ impl Whole {
     }
 }
 
-/// Has a blocking thread hash on, if there is something to hash and nobody at it.
+/// Resumes hashing on a blocking thread if there is data to hash and no thread is hashing.
 ///
-/// Outside a runtime nothing happens; the next operation on the blob is inside one and asks again.
+/// Does nothing outside a tokio runtime. The next operation on the blob runs inside one and calls
+/// this again.
 pub(super) fn kick(blob: &Arc<Blob>) {
     if !blob.look(|state| state.has_turn()) || tokio::runtime::Handle::try_current().is_err() {
         return;
     }
     let hashed = Arc::clone(blob);
-    // The store's tracker owns the job; it ends with the held prefix, or after a piece when the store stops.
+    // The store's tracker owns the job. It ends with the stored prefix, or after one piece if the
+    // store stops.
     drop(
         blob.context
             .jobs
@@ -347,7 +352,8 @@ pub(super) fn kick(blob: &Arc<Blob>) {
     );
 }
 
-/// Hashes the held prefix on, piece by piece, and decides when the end is reached. Does nothing where another is at it. Blocking.
+/// Hashes the stored prefix piece by piece, and checks the digest at the end. Does nothing if
+/// another thread is hashing. Blocking.
 pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
     while !blob.context.stopping.load(Ordering::Relaxed) {
         let Some(Turn {
@@ -362,7 +368,7 @@ pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
             let decided = if hasher.matches(blob.task().digest()) {
                 publish::complete(blob, files, generation)
             } else if let Some(rotten) = first_rotten(files) {
-                // Nobody has vouched for these bytes: the disk has changed them since they were compared.
+                // No signer is to blame: the disk has changed these bytes since they were verified.
                 publish::lose(blob, files, rotten);
                 blob.look(|state| {
                     state.end_turn(generation, Whole::new(blob.task().digest()), false)
@@ -399,7 +405,7 @@ pub(super) fn run_along(blob: &Arc<Blob>, files: &Arc<Files>) {
     }
 }
 
-/// The first piece that is not on the disk as it was stored.
+/// Returns the first piece that is corrupt on disk.
 fn first_rotten(files: &Files) -> Option<PieceIndex> {
     (0..files.geometry.pieces())
         .map(PieceIndex)

@@ -1,4 +1,4 @@
-//! Why the network failed a caller, and how the QUIC library's reasons are read.
+//! Network errors, and their conversion from the QUIC library's errors.
 
 use std::fmt;
 use std::io;
@@ -10,86 +10,92 @@ use quinn::{ConnectionError, ReadError, VarInt, WriteError};
 use super::frame::FRAME_BYTES_MAX;
 use super::identity::{CertifyError, Refusal};
 
-/// Codes with which a connection is closed. The other side only logs them.
+/// Connection close codes. The peer only logs them.
 pub(super) mod close {
     use super::VarInt;
 
-    /// The agent ends.
+    /// The agent is stopping.
     pub(crate) const ENDING: VarInt = VarInt::from_u32(1);
-    /// Nobody has used the connection for a while.
+    /// The connection has been unused for a while.
     pub(crate) const UNUSED: VarInt = VarInt::from_u32(2);
     /// There are too many connections.
     pub(crate) const FULL: VarInt = VarInt::from_u32(3);
-    /// The certificate no longer convinces after the handshake.
+    /// The certificate failed the check after the handshake.
     pub(crate) const STRANGER: VarInt = VarInt::from_u32(4);
 }
 
 /// Range of the QUIC error codes that carry a TLS alert (RFC 9001, section 4.8).
 const TLS_ALERTS: std::ops::Range<u64> = 0x100..0x200;
 
-/// Why a peer could not be talked to. The transport itself goes on working after each of them but [`Self::Closed`].
+/// The reason communication with a peer failed. The transport keeps working after every error
+/// except [`Self::Closed`].
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NetError {
-    /// The listening address cannot be had. The operator's to mend; nothing started.
+    /// The listen address cannot be bound. The operator has to fix it. Nothing was started.
     #[error("cannot listen on {address}")]
     Bind {
-        /// The address asked for.
+        /// The requested address.
         address: SocketAddr,
-        /// What the system says.
+        /// The error from the operating system.
         #[source]
         source: Arc<io::Error>,
     },
-    /// The node's own key is unusable for TLS. A fault of this agent; nothing started, or nothing was sent.
+    /// This node's key is unusable for TLS, which is a bug in the agent. Nothing was started or
+    /// sent.
     #[error("the agent cannot prove who it is")]
     Certify(#[from] CertifyError),
-    /// Nobody answered the handshake in time, or the address cannot be sent to. Ask another peer; trying this one
-    /// again soon costs the same time again.
+    /// The handshake timed out, or the address is unreachable. Try another peer, because an early
+    /// retry takes just as long.
     #[error("the peer does not answer")]
     Unreachable,
-    /// The peer did not prove that it is who it should be. Its fault, or the address is stale; repeating cannot help.
+    /// The peer did not prove the expected identity. It is at fault, or the address is stale. A
+    /// retry cannot help.
     #[error("the peer was refused")]
     Refused(#[from] Refusal),
-    /// The peer refused this agent, such as for a secret that it does not have yet. Repeating cannot help.
+    /// The peer rejected this agent, for example because it does not have the secret yet. A retry
+    /// cannot help.
     #[error("the peer refused this agent")]
     RefusedByPeer,
-    /// Every connection is in use, or the peer has as many open streams, or waiting callers, as it may. Nothing was
-    /// sent; later may work.
+    /// All connections are in use, or the peer's limit on open streams or waiting callers is
+    /// reached. Nothing was sent. A later retry may succeed.
     #[error("too many connections or streams")]
     Full,
-    /// Nothing was heard of the peer for the idle timeout: it is dead, frozen or cut off. Whether it has acted on
-    /// what was sent is unknown.
+    /// The idle timeout expired: the peer is dead, frozen or unreachable. It may or may not have
+    /// processed the request.
     #[error("the peer fell silent")]
     Silent,
-    /// The peer closed the connection, or has restarted. Whether it has acted on what was sent is unknown; a new
-    /// stream may work.
+    /// The peer closed the connection or restarted. It may or may not have processed the request. A
+    /// new stream may work.
     #[error("the peer closed the connection")]
     ClosedByPeer,
-    /// The peer gave up this stream; others are not affected.
+    /// The peer aborted this stream. Other streams are not affected.
     #[error("the peer gave up the stream")]
     Abandoned,
-    /// The stream ended inside a frame or a piece. The peer is to blame; what came is dropped.
+    /// The stream ended inside a frame or a piece. The peer is at fault, and the partial data is
+    /// dropped.
     #[error("the stream ended too early")]
     Truncated,
-    /// A frame is, or says that it is, longer than permitted. Whoever made it is to blame; nothing was allocated for
-    /// it and the stream is of no more use.
+    /// A frame's actual or declared length exceeds the limit. Its sender is at fault. Nothing was
+    /// allocated for it, and the stream is unusable.
     #[error("a frame of {bytes} bytes is over the limit of {FRAME_BYTES_MAX}")]
     FrameTooLong {
-        /// Its length.
+        /// The frame's length.
         bytes: usize,
     },
-    /// More piece bytes were asked for than a piece can have. The caller is to blame; nothing was read.
+    /// The caller requested more bytes than a piece can have. Nothing was read.
     #[error("no piece has {bytes} bytes")]
     PieceTooLong {
-        /// What was asked for.
+        /// The requested length.
         bytes: usize,
     },
-    /// A frame does not decode to what is expected there. The peer is to blame; the frame is consumed.
+    /// A frame does not decode to the expected type. The peer is at fault, and the frame is
+    /// consumed.
     #[error("a frame does not decode")]
     Malformed,
-    /// The peer broke the transport protocol. Ask another.
+    /// The peer violated the transport protocol. Try another peer.
     #[error("the peer broke the protocol")]
     Protocol,
-    /// Sending after the end. The caller is to blame; nothing was sent.
+    /// The caller sent data after finishing the stream. Nothing was sent.
     #[error("the stream has been finished")]
     Finished,
     /// This transport has been closed.
@@ -104,7 +110,7 @@ impl From<ConnectionError> for NetError {
             ConnectionError::Reset | ConnectionError::ApplicationClosed(_) => Self::ClosedByPeer,
             ConnectionError::ConnectionClosed(_) if is_refusal(&error) => Self::RefusedByPeer,
             ConnectionError::ConnectionClosed(close) => match close.error_code {
-                // The QUIC way to turn away a new connection: no room for it.
+                // QUIC uses this code to reject a connection for lack of capacity.
                 quinn::TransportErrorCode::CONNECTION_REFUSED => Self::Full,
                 _ => Self::ClosedByPeer,
             },
@@ -137,7 +143,8 @@ impl From<ReadError> for NetError {
     }
 }
 
-/// Whether a connection ended since one side did not accept the other's certificate, or its lack of one.
+/// Returns whether a connection ended because one side rejected the other's certificate, or its
+/// absence.
 pub(super) fn is_refusal(error: &ConnectionError) -> bool {
     let code = match error {
         ConnectionError::TransportError(error) => error.code,
@@ -147,7 +154,7 @@ pub(super) fn is_refusal(error: &ConnectionError) -> bool {
     TLS_ALERTS.contains(&u64::from(code))
 }
 
-/// An error with its causes in one line, for the log.
+/// Formats an error and its causes on one line, for the log.
 pub(super) struct Chain<'a>(pub(super) &'a dyn std::error::Error);
 
 impl fmt::Display for Chain<'_> {

@@ -1,9 +1,10 @@
-//! What travels on a stream: frames, and raw bytes between them.
+//! The framing of a stream: frames, with raw bytes between them.
 //!
-//! A frame is its length (u32, little endian) and a value in postcard. Whether raw bytes follow, and how many, is
-//! said by the frame before them. Nothing is allocated before its length is found to be within bounds.
+//! A frame is a length (u32, little endian) followed by a postcard value. A frame's content
+//! determines whether raw bytes follow, and how many. Lengths are checked before anything is
+//! allocated.
 //!
-//! Not here: what the frames mean.
+//! The meaning of the frames is defined elsewhere.
 
 use bytes::{Bytes, BytesMut};
 use darter_common::metrics::Way;
@@ -16,13 +17,14 @@ use super::error::NetError;
 use super::link::Use;
 use super::tcp;
 
-/// Bound on an encoded frame: sixteen of the largest bitmaps (8 KiB), far above any message, far below what hurts.
+/// The limit on an encoded frame: sixteen of the largest bitmaps (8 KiB). It is far above any real
+/// message, and still harmless.
 pub const FRAME_BYTES_MAX: usize = 128 * 1024;
 
-/// Bytes of a frame's length.
+/// The size of the length prefix.
 const HEADER_BYTES: usize = 4;
 
-/// A bidirectional stream to a peer whose identity is proven.
+/// A bidirectional stream to an authenticated peer.
 #[derive(Debug)]
 pub struct Stream {
     sender: Sender,
@@ -33,10 +35,10 @@ pub struct Stream {
 #[derive(Debug)]
 pub struct Sender {
     half: SendHalf,
-    /// What an earlier, cancelled call left unsent: of a frame, and of bytes behind it.
+    /// The unsent remainder of a cancelled call: the frame, and the raw bytes after it.
     pending: [Bytes; 2],
-    /// Whether the stream is in one hand: nobody else waits for what comes then, and over TCP it is the sender that hears the
-    /// peer's signs of life meanwhile.
+    /// Whether the stream is unsplit. No other task is reading then, so over TCP the sender
+    /// processes the peer's keep-alives.
     whole: bool,
 }
 
@@ -50,9 +52,9 @@ enum SendHalf {
 #[derive(Debug)]
 pub struct Receiver {
     half: RecvHalf,
-    /// What has come of the frame's header, then of its body, or of the piece that is being read.
+    /// The bytes received so far of the current header, body or piece.
     partial: BytesMut,
-    /// Length of the frame's body, once its header has come.
+    /// The length of the frame's body, once its header has arrived.
     body: Option<usize>,
 }
 
@@ -89,7 +91,7 @@ impl Stream {
         }
     }
 
-    /// What it goes over.
+    /// Returns the transport that carries the stream.
     pub fn way(&self) -> Way {
         match self.sender.half {
             SendHalf::Quic(..) => Way::Quic,
@@ -107,7 +109,8 @@ impl Stream {
         self.sender.send_last(message).await
     }
 
-    /// Sends a frame and raw bytes behind it, and ends the sending direction; see [`Sender::send_last`].
+    /// Sends a frame followed by raw bytes, and ends the sending direction; see
+    /// [`Sender::send_last`].
     pub async fn send_last_with<T: Serialize + Sync>(
         &mut self,
         message: &T,
@@ -116,7 +119,7 @@ impl Stream {
         self.sender.push([encode(message)?, bytes], true).await
     }
 
-    /// Sends bytes as they are. Cancelling acts as with [`Sender::send`].
+    /// Sends raw bytes. Cancellation behaves as in [`Sender::send`].
     pub async fn send_bytes(&mut self, bytes: Bytes) -> Result<(), NetError> {
         self.sender.push([Bytes::new(), bytes], false).await
     }
@@ -126,8 +129,8 @@ impl Stream {
         self.sender.finish();
     }
 
-    /// Like [`Self::finish`], and waits until the peer has acknowledged every byte, or does not want them. Only then are they
-    /// off this node's link: what has been sent is merely in the transport's buffers.
+    /// Like [`Self::finish`], but waits until the peer has acknowledged or declined every byte.
+    /// Until then, sent bytes may still be in this node's buffers.
     pub async fn deliver(&mut self) -> Result<(), NetError> {
         self.finish();
         match &mut self.sender.half {
@@ -149,7 +152,7 @@ impl Stream {
         self.receiver.receive_bytes(len).await
     }
 
-    /// The two directions, to be used by two tasks.
+    /// Splits the stream into its two directions, for use by two tasks.
     pub fn split(self) -> (Sender, Receiver) {
         (
             Sender {
@@ -162,28 +165,29 @@ impl Stream {
 }
 
 impl Sender {
-    /// Sends `message` as one frame. Returns when the transport has taken it, which waits for the peer to read.
+    /// Sends `message` as one frame. Returns once the transport has accepted it, which may wait for
+    /// the peer to read.
     ///
-    /// If the call is cancelled, the rest of the frame goes out before whatever is sent next, or never: the peer then
-    /// finds the stream truncated.
+    /// If the call is cancelled, the rest of the frame is sent before the next message. If there is
+    /// no next message, the peer sees a truncated stream.
     ///
     /// # Errors
-    /// [`NetError::FrameTooLong`] and [`NetError::Malformed`] (a value that postcard cannot encode) with nothing sent;
-    /// otherwise why the stream is of no more use.
+    /// [`NetError::FrameTooLong`] or [`NetError::Malformed`] (postcard cannot encode the value),
+    /// with nothing sent. Any other error makes the stream unusable.
     pub async fn send<T: Serialize + Sync>(&mut self, message: &T) -> Result<(), NetError> {
         self.push([encode(message)?, Bytes::new()], false).await
     }
 
-    /// Like [`Self::send`], and ends the sending direction behind it, in the same packet where there is room.
+    /// Like [`Self::send`], but also ends the sending direction, in the same packet if it fits.
     pub async fn send_last<T: Serialize + Sync>(&mut self, message: &T) -> Result<(), NetError> {
         self.push([encode(message)?, Bytes::new()], true).await
     }
 
-    /// Ends the sending direction: the peer's next `receive` gives `None`. What was sent still arrives. Does nothing
-    /// the second time.
+    /// Ends the sending direction. Data that was sent still arrives, and then the peer's `receive`
+    /// returns `None`. Later calls do nothing.
     pub fn finish(&mut self) {
         match &mut self.half {
-            // Fails if the direction has ended already, which is what is wanted.
+            // This fails only if the direction has already ended.
             SendHalf::Quic(stream, _) => drop(stream.finish()),
             SendHalf::Tcp(half) => half.finish(),
         }
@@ -202,7 +206,7 @@ impl Sender {
                     stream.write_chunks(&mut self.pending).await?;
                 }
                 if last {
-                    // Fails if the direction has ended already, which is what is wanted.
+                    // This fails only if the direction has already ended.
                     drop(stream.finish());
                 }
                 Ok(())
@@ -214,7 +218,8 @@ impl Sender {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        // Where the end has come, but was not read yet, the library would still have the peer told to stop, in a packet of its own.
+        // Consume an unread end of stream. Otherwise quinn would send an extra packet to stop the
+        // peer.
         if let RecvHalf::Quic(stream, _) = &mut self.half {
             let _ = stream.read_chunk(1, true).now_or_never();
         }
@@ -222,12 +227,13 @@ impl Drop for Receiver {
 }
 
 impl Receiver {
-    /// Receives one frame; `None` when the peer has ended the stream between frames.
+    /// Receives one frame. Returns `None` if the peer ended the stream between frames.
     ///
-    /// A cancelled call loses nothing: the next one goes on where it was.
+    /// Cancel safe: the next call resumes where this one stopped.
     ///
     /// # Errors
-    /// [`NetError::FrameTooLong`], [`NetError::Truncated`], [`NetError::Malformed`], or why the connection died.
+    /// [`NetError::FrameTooLong`], [`NetError::Truncated`], [`NetError::Malformed`], or a
+    /// connection error.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>, NetError> {
         let len = match self.body {
             Some(len) => len,
@@ -244,7 +250,8 @@ impl Receiver {
     /// Receives exactly `len` raw bytes, at most one piece. A cancelled call must be repeated with the same `len`.
     ///
     /// # Errors
-    /// [`NetError::PieceTooLong`] with nothing read, [`NetError::Truncated`], or why the connection died.
+    /// [`NetError::PieceTooLong`] with nothing read, [`NetError::Truncated`], or a connection
+    /// error.
     pub async fn receive_bytes(&mut self, len: usize) -> Result<Bytes, NetError> {
         if len > PieceSize::MAX_BYTES as usize {
             return Err(NetError::PieceTooLong { bytes: len });
@@ -253,7 +260,7 @@ impl Receiver {
         Ok(self.partial.split().freeze())
     }
 
-    /// The next frame's length, checked; `None` at a clean end.
+    /// Reads and checks the next frame's length. Returns `None` at a clean end.
     async fn header(&mut self) -> Result<Option<usize>, NetError> {
         match self.fill(HEADER_BYTES).await {
             Ok(()) => {}
@@ -264,7 +271,7 @@ impl Receiver {
         header.copy_from_slice(&self.partial[..HEADER_BYTES]);
         let len = u32::from_le_bytes(header) as usize;
         if len > FRAME_BYTES_MAX {
-            // The header stays, so that the stream gives the same answer however often it is asked.
+            // Keep the header, so that every later call returns the same error.
             return Err(NetError::FrameTooLong { bytes: len });
         }
         self.partial.clear();
@@ -294,16 +301,16 @@ impl Receiver {
     }
 }
 
-/// The message that a frame is, without its length.
+/// Decodes the body of a frame, without its length prefix.
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, NetError> {
     match postcard::take_from_bytes(body) {
         Ok((message, [])) => Ok(message),
-        // Left-over bytes mean that the two sides do not speak of the same thing.
+        // Trailing bytes mean that the two sides disagree about the message type.
         Ok(_) | Err(_) => Err(NetError::Malformed),
     }
 }
 
-/// A frame with its length in front.
+/// Encodes a frame with its length prefix.
 pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, NetError> {
     let mut frame =
         postcard::to_extend(message, vec![0; HEADER_BYTES]).map_err(|_| NetError::Malformed)?;
@@ -311,7 +318,7 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, NetError> {
     if bytes > FRAME_BYTES_MAX {
         return Err(NetError::FrameTooLong { bytes });
     }
-    // Fits: the bound is far below u32::MAX.
+    // The cast is safe, because the limit is far below u32::MAX.
     frame[..HEADER_BYTES].copy_from_slice(&(bytes as u32).to_le_bytes());
     Ok(frame.into())
 }

@@ -1,9 +1,9 @@
-//! Who a peer is: the certificate that an agent shows, and what is read out of one that is shown.
+//! Peer identity: creates this agent's certificate and parses those of peers.
 //!
-//! A certificate here is an envelope, not a chain of trust. It carries the agent's Ed25519 key as its subject key and,
-//! in an extension, the boot epoch and the membership tag that was made with the cluster's secret. The tag decides;
-//! names, dates and the self-signature mean nothing and are not looked at. That the other side holds the private key
-//! is proven by the TLS handshake.
+//! A certificate here is a container, not a chain of trust. Its subject key is the agent's Ed25519
+//! key. An extension holds the boot epoch and the membership tag, which is derived from the
+//! cluster's secret. Only the tag is checked; names, dates and the self-signature are ignored. The
+//! TLS handshake proves that the peer holds the private key.
 
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::{NodeId, Signer};
@@ -12,49 +12,51 @@ use x509_parser::der_parser::oid::Oid;
 use x509_parser::oid_registry::OID_SIG_ED25519;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The extension's name. The arc is the one that RFC 5612 sets aside for numbers that nobody registers; only agents
-/// that speak darter's own ALPN protocol ever see it.
+/// The extension's OID, under the arc that RFC 5612 reserves for unregistered use. Only agents that
+/// speak darter's ALPN protocol ever see it.
 const MEMBERSHIP_OID: [u64; 9] = [1, 3, 6, 1, 4, 1, 32473, 68, 1];
 
-/// DER tag of an octet string, which the extension's content is.
+/// The DER tag of an octet string, the type of the extension's content.
 const OCTET_STRING: u8 = 0x04;
-/// Epoch and tag.
+/// The size of the epoch and the tag.
 const MEMBERSHIP_BYTES: usize = 8 + 16;
 
-/// What an agent proves itself with.
+/// The certificate and key with which an agent authenticates.
 #[derive(Debug)]
 pub(super) struct Credentials {
-    /// The certificate, valid as long as the key: until the agent ends.
+    /// The certificate. Like the key, it is valid until the agent stops.
     pub(super) certificate: CertificateDer<'static>,
     pub(super) key: PrivateKeyDer<'static>,
 }
 
-/// The node's own key could not be put into a certificate. A fault of this agent's libraries; nothing started.
+/// This node's key could not be put into a certificate. This is a bug in the agent's libraries.
+/// Nothing was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node's key cannot be made into a certificate")]
 pub struct CertifyError;
 
-/// Why a certificate does not make its bearer a peer. The bearer is to blame; asking again with the same cannot help.
+/// The reason a certificate was rejected. Its bearer is at fault, and a retry with the same
+/// certificate cannot help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It is no X.509 certificate, or it came with others.
+    /// It is not an X.509 certificate, or it came with a chain.
     #[error("the certificate cannot be read")]
     Unreadable,
     /// Its key is not an Ed25519 key.
     #[error("the certificate's key is not an Ed25519 key")]
     KeyType,
-    /// It lacks the membership extension, or that is malformed.
+    /// The membership extension is missing or malformed.
     #[error("the certificate says nothing of membership")]
     NoMembership,
     /// Its tag was not made with a secret of this cluster for this key and epoch.
     #[error("the certificate's bearer is not a member of the cluster")]
     NotAMember,
-    /// The bearer is a member, but not the one that was dialled: the address has changed hands.
+    /// The bearer is a member, but not the one that was dialled. The address has been reassigned.
     #[error("{found} answered where {expected} was expected")]
     Another {
-        /// Who was dialled.
+        /// The member that was dialled.
         expected: NodeId,
-        /// Who answered.
+        /// The member that answered.
         found: NodeId,
     },
 }
@@ -70,7 +72,7 @@ pub(super) fn certify(node: &NodeKey) -> Result<Credentials, CertifyError> {
     })
 }
 
-/// A certificate for `pair` that claims the epoch and tag of `signer`.
+/// Creates a certificate for `pair` that claims the epoch and tag of `signer`.
 fn envelope(
     signer: &Signer,
     pair: &rcgen::KeyPair,
@@ -87,10 +89,11 @@ fn envelope(
     Ok(params.self_signed(pair).map_err(|_| CertifyError)?.into())
 }
 
-/// The member that a certificate names, if its tag was made with one of the cluster's secrets. A bearer shows one
-/// certificate; `others` that come with it are refused, as nothing here would check them.
+/// Returns the member that a certificate names, if its tag was made with one of the cluster's
+/// secrets. Any `others` in the chain cause a rejection, because nothing would check them.
 ///
-/// Says nothing of who sent the certificate: the handshake's signature must be checked against the returned key.
+/// This does not authenticate the sender. The caller must verify the handshake's signature against
+/// the returned key.
 pub(super) fn member(
     keys: &ClusterKeys,
     certificate: &CertificateDer<'_>,
@@ -107,7 +110,7 @@ pub(super) fn member(
     }
 }
 
-/// What a certificate claims, unchecked.
+/// Parses the identity that a certificate claims, without verifying it.
 pub(super) fn claim(certificate: &CertificateDer<'_>) -> Result<Signer, Refusal> {
     let (rest, parsed) = X509Certificate::from_der(certificate).map_err(|_| Refusal::Unreadable)?;
     if !rest.is_empty() {
@@ -148,7 +151,7 @@ pub(super) fn claim(certificate: &CertificateDer<'_>) -> Result<Signer, Refusal>
     })
 }
 
-/// Ways to show something else than one's own certificate.
+/// Forged credentials for tests.
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 pub(super) mod forge {

@@ -1,4 +1,4 @@
-//! Tasks that are known by a key until they end, also if they end in a panic.
+//! A set of tasks that reports each task's key when it ends, even after a panic.
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
@@ -24,10 +24,11 @@ impl<K, T: Send + 'static> Keyed<K, T> {
         self.keys.insert(self.running.spawn(task).id(), key);
     }
 
-    /// The next task that ends, and what it ended with; never, while there is none. Cancelling loses nothing.
+    /// Waits for the next task to end, and returns its key and result. Never resolves while the set
+    /// is empty. Cancel safe.
     pub(super) async fn next(&mut self) -> (K, Result<T, JoinError>) {
         poll_fn(|cx| {
-            // The loop is for a task without a key, which does not exist.
+            // The loop only skips tasks without a key, which never occur.
             while let Poll::Ready(Some(ended)) = self.running.poll_join_next_with_id(cx) {
                 let id = match &ended {
                     Ok((id, _)) => *id,
@@ -46,7 +47,7 @@ impl<K, T: Send + 'static> Keyed<K, T> {
         self.keys.values()
     }
 
-    /// How many there are with such a key.
+    /// Counts the tasks whose key matches.
     pub(super) fn count(&self, is_such: impl Fn(&K) -> bool) -> usize {
         self.keys().filter(|key| is_such(key)).count()
     }
@@ -60,7 +61,7 @@ impl<K, T: Send + 'static> Keyed<K, T> {
         self.keys.clear();
     }
 
-    /// Aborts all and waits until they are gone.
+    /// Aborts all tasks and waits for them to end.
     pub(super) async fn shutdown(&mut self) {
         self.running.shutdown().await;
         self.keys.clear();

@@ -1,13 +1,15 @@
 //! Streams between members: QUIC and TLS over TCP, both with mutual authentication.
 //!
-//! A [`Transport`] is one UDP socket, and one TCP listener on the same port unless QUIC alone is wanted.
-//! [`Transport::open`] and [`Transport::open_bulk`] give a stream to a peer, on a connection that is dialled when there is
-//! none; [`Transport::accept`] gives the streams that peers open. Who a peer is has been proven before any of them
-//! returns. Read in this order: `identity` (certificates), `tls` (who is let in), `way` (which transport), `quic` (socket
-//! and windows), `pool` (which QUIC connections there are), `link` (one of them), `tcp` (all of the other transport),
-//! `frame` (what travels on a stream of either), `error`, `refusals`.
+//! A [`Transport`] has one UDP socket and, except in QUIC-only mode, one TCP listener on the same
+//! port. [`Transport::open`] and [`Transport::open_bulk`] open a stream to a peer, dialling a
+//! connection if necessary. [`Transport::accept`] returns the streams that peers open. Each of them
+//! authenticates the peer before it returns.
 //!
-//! Not here: what peers say to each other, deadlines of requests, whom to ask next.
+//! Read the modules in this order: `identity` (certificates), `tls` (authentication), `way` (choice
+//! of transport), `quic` (socket and windows), `pool` (all QUIC connections), `link` (one QUIC
+//! connection), `tcp` (the other transport), `frame` (framing on both), `error`, `refusals`.
+//!
+//! Callers define the messages, set request deadlines, and choose peers.
 
 mod error;
 mod frame;
@@ -48,38 +50,40 @@ use quic::Timing;
 use tls::Tls;
 use way::Cargo;
 
-/// Streams of all peers that wait to be accepted. When they are so many, further ones wait at their connection, and
-/// their senders stop when the windows are full.
+/// Streams from all peers that are queued for `accept`. Further streams wait in their connection,
+/// and their senders block once the windows are full.
 const ACCEPT_QUEUE: usize = 256;
-/// Calls of `open` on their way to the pool; more wait in line.
+/// `open` requests queued for the pool. Further callers wait.
 const OPEN_QUEUE: usize = 256;
-/// How often `open` asks for a connection: the first may have died unnoticed.
+/// How often `open` requests a connection, since the first may have died unnoticed.
 const OPEN_ATTEMPTS: usize = 2;
-/// How often a port is chosen for both protocols, where the system is to choose: the one that is free for UDP may be taken
+/// Attempts to find an ephemeral port for both protocols. A port that is free for UDP may be in use
 /// for TCP.
 const PORT_ATTEMPTS: usize = 16;
 
-/// Whom to talk to.
+/// The identity and address of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// Who must answer.
+    /// The member that must answer.
     pub id: NodeId,
-    /// Where.
+    /// Its address.
     pub addr: SocketAddr,
 }
 
 /// A stream that a peer has opened.
 #[derive(Debug)]
 pub struct Incoming {
-    /// Who opened it.
+    /// The member that opened the stream.
     pub peer: NodeId,
-    /// From where. An IPv4 address is given as such, also where the socket is IPv6. Over TCP the port says nothing.
+    /// Its address. An IPv4 address is never in mapped form, even on an IPv6 socket. Over TCP the
+    /// port is meaningless.
     pub remote: SocketAddr,
     /// The stream.
     pub stream: Stream,
 }
 
-/// One agent's connections to its peers. Clones share them; when the last clone is dropped, they are cut.
+/// One agent's connections to its peers. Clones share the connections, which close when the last
+/// clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Transport {
     shared: Arc<Shared>,
@@ -95,7 +99,7 @@ struct Shared {
     mode: Mode,
     metrics: Arc<Metrics>,
     opens: mpsc::Sender<OpenRequest>,
-    /// `None` where there is no TCP.
+    /// `None` if TCP is disabled.
     tcp_opens: Option<mpsc::Sender<tcp::OpenRequest>>,
     incoming: Mutex<mpsc::Receiver<Incoming>>,
     closing: CancellationToken,
@@ -103,14 +107,14 @@ struct Shared {
 }
 
 impl Transport {
-    /// Listens on `listen`, UDP and, unless `mode` is QUIC alone, TCP, as the member that `node` is in the cluster of `keys`.
-    /// An unspecified IPv6 address listens for IPv4 as well.
+    /// Listens on `listen` as the member `node` of the cluster of `keys`. Binds UDP, and also TCP
+    /// unless `mode` is QUIC only. An unspecified IPv6 address also accepts IPv4.
     ///
     /// # Errors
     /// [`NetError::Bind`] and [`NetError::Certify`].
     ///
     /// # Panics
-    /// Outside a tokio runtime.
+    /// Panics outside a tokio runtime.
     pub fn bind(
         listen: SocketAddr,
         mode: Mode,
@@ -148,7 +152,7 @@ impl Transport {
                 metrics.clone(),
                 streams.clone(),
                 census.clone(),
-                // Its own, since it also ends with the last clone of the transport.
+                // A child token, because this pool also cancels it when the last clone is dropped.
                 closing.child_token(),
             );
             let (opens, requests) = mpsc::channel(OPEN_QUEUE);
@@ -184,46 +188,50 @@ impl Transport {
         })
     }
 
-    /// The address that is listened on, with the port that the system chose if none was asked for.
+    /// Returns the bound address, including a port that the system chose.
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.local
     }
 
-    /// How many packets have come from `peer` on its live connections, or over TCP, how many reads brought something. While
-    /// the number rises the peer's process is alive, whether or not it answers what it was asked: a crowded link delays
-    /// answers by seconds, and a frozen process acknowledges nothing.
+    /// Returns the number of packets received from `peer` on its live connections. Over TCP,
+    /// non-empty reads are counted.
+    ///
+    /// While the number rises, the peer's process is alive, even if it has not responded. A
+    /// congested link delays responses by seconds, but a frozen process acknowledges nothing.
     pub fn received(&self, peer: NodeId) -> u64 {
         self.shared.census.received(peer)
     }
 
-    /// How many packets have gone to `peer` on its live QUIC connections, so that it knows that this process is alive.
+    /// Returns the number of packets sent to `peer` on its live QUIC connections. They show the
+    /// peer that this process is alive.
     pub fn sent(&self, peer: NodeId) -> u64 {
         self.shared.census.sent(peer)
     }
 
-    /// Opens a stream for messages to `peer`, and to nobody else who may answer there. The peer learns of the stream with
-    /// the first bytes that are sent on it.
+    /// Opens a stream for messages to `peer`, and rejects any other member at that address. The
+    /// peer sees the stream once the first bytes are sent.
     ///
-    /// Takes at most a handshake (3 s) twice; a peer that does not answer costs one. Cancelling is harmless.
+    /// Takes at most two handshakes of 3 s each, or one if the peer does not respond. Cancel safe.
     ///
     /// # Errors
-    /// Why there is no stream; nothing has been said to the peer.
+    /// Fails if no stream can be opened. Nothing has been sent to the peer.
     pub async fn open(&self, peer: Peer) -> Result<Stream, NetError> {
         self.open_for(peer, Cargo::Talk).await
     }
 
-    /// Like [`Self::open`], for a piece: over TCP where that gets through, unless QUIC alone is wanted.
+    /// Like [`Self::open`], but for a piece. Uses TCP if it is reachable, unless the mode is QUIC
+    /// only.
     pub async fn open_bulk(&self, peer: Peer) -> Result<Stream, NetError> {
         self.open_for(peer, Cargo::Bulk).await
     }
 
-    /// Tells that a piece may soon be taken from `peer`, so that its connection is there by then. Does nothing where there is one,
-    /// and nothing comes of it where TCP does not get through.
+    /// Dials `peer` ahead of a piece request, so that the connection is ready in time. Has no
+    /// effect if a connection exists or TCP is blocked.
     pub fn expect_bulk(&self, peer: Peer) {
         let wanted =
             way::wants_tcp(self.shared.mode, Cargo::Bulk) && !self.shared.census.is_proven(peer.id);
         if let Some(opens) = self.shared.tcp_opens.as_ref().filter(|_| wanted) {
-            // Where many others wait for connections, this one can wait for its piece.
+            // If the queue is full, the piece request dials instead.
             let _ = opens.try_send(tcp::OpenRequest { peer, reply: None });
         }
     }
@@ -232,7 +240,7 @@ impl Transport {
         if !way::wants_tcp(self.shared.mode, cargo) {
             return self.open_quic(peer).await;
         }
-        // After that the dial goes on, for the next stream.
+        // After the timeout, the dial continues for the next stream.
         let opened = tokio::time::timeout(way::PATIENCE, self.open_tcp(peer)).await;
         let failure = match opened.unwrap_or(Err(tcp::Failure::Slow)) {
             Ok(stream) => return Ok(stream),
@@ -253,7 +261,7 @@ impl Transport {
         self.open_quic(peer).await
     }
 
-    /// Opens a stream over TCP. Calls for one peer share connections that are not in use.
+    /// Opens a stream over TCP. Calls for one peer reuse its idle connections.
     async fn open_tcp(&self, peer: Peer) -> Result<Stream, tcp::Failure> {
         let opens = self.shared.tcp_opens.as_ref().ok_or(tcp::Failure::Closed)?;
         let (reply, answer) = oneshot::channel();
@@ -278,7 +286,7 @@ impl Transport {
                 .await
                 .map_err(|_| NetError::Closed)?;
             let link = answer.await.map_err(|_| NetError::Closed)??;
-            // Blocks only while the peer has as many streams open as it may.
+            // This blocks only while the peer's stream limit is reached.
             match tokio::time::timeout(self.shared.timing.connect, link.connection().open_bi())
                 .await
             {
@@ -290,7 +298,8 @@ impl Transport {
         Err(last)
     }
 
-    /// The next stream that any peer has opened; `None` once the transport is closed. Cancelling loses nothing.
+    /// Returns the next stream that any peer has opened, or `None` once the transport is closed.
+    /// Cancel safe.
     pub async fn accept(&self) -> Option<Incoming> {
         let mut incoming = self.shared.incoming.lock().await;
         self.shared
@@ -300,20 +309,21 @@ impl Transport {
             .flatten()
     }
 
-    /// Tells every peer that this agent ends, and waits until they know or a second is over. Open streams fail, on
-    /// both sides.
+    /// Closes all connections, and waits up to a second for the peers to be notified. Open streams
+    /// fail on both sides.
     pub async fn close(&self) {
         self.shared.closing.cancel();
         let mut pools = self.shared.pools.lock().await;
         for pool in pools.iter_mut() {
-            // An error would be a panic of the pool, which has been reported and leaves nothing to close.
+            // An error means that the pool panicked. That is already reported, and nothing is left
+            // to close.
             let _ = pool.await;
         }
         pools.clear();
     }
 }
 
-/// The UDP socket, and the TCP listener on the same port.
+/// Binds the UDP socket, and the TCP listener on the same port.
 fn sockets(
     listen: SocketAddr,
     mode: Mode,
@@ -349,7 +359,7 @@ fn cannot_bind(address: SocketAddr, source: std::io::Error) -> NetError {
     }
 }
 
-/// An IPv4 address as such, where an IPv6 socket shows it mapped.
+/// Converts an IPv4-mapped address to plain IPv4.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

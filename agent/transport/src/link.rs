@@ -1,4 +1,4 @@
-//! One live QUIC connection and who is using it; and the register of all connections with a peer.
+//! One live QUIC connection with its use count, and the index of all connections by peer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,7 @@ pub(super) struct Link {
     uses: Mutex<Uses>,
 }
 
-/// The live connections, for whoever wants to know whether a peer is alive. The pools keep it up to date.
+/// The live connections by peer, for liveness checks. The pools keep it up to date.
 #[derive(Debug, Default)]
 pub(super) struct Census {
     quic: Mutex<BTreeMap<NodeId, Vec<quinn::Connection>>>,
@@ -29,9 +29,10 @@ pub(super) struct Census {
 /// The TCP connections with one peer.
 #[derive(Debug, Default)]
 struct Tcp {
-    /// Reads that brought something: what the peer's process, not its kernel, has sent.
+    /// The number of non-empty reads. It counts data from the peer's process, not packets from its
+    /// kernel.
     heard: Arc<AtomicU64>,
-    /// Whether one that this agent dialled came about.
+    /// Whether a dial by this agent has succeeded.
     proven: bool,
 }
 
@@ -57,7 +58,8 @@ impl Census {
         lock(&self.quic).clear();
     }
 
-    /// UDP datagrams that have come on the live QUIC connections with `peer`, and reads on the TCP connections.
+    /// Counts the UDP datagrams received on the live QUIC connections with `peer`, plus the reads
+    /// on its TCP connections.
     pub(super) fn received(&self, peer: NodeId) -> u64 {
         let reads = lock(&self.tcp)
             .get(&peer)
@@ -65,7 +67,7 @@ impl Census {
         reads + self.datagrams(peer, |stats| stats.udp_rx.datagrams)
     }
 
-    /// UDP datagrams that have gone out on the live QUIC connections with `peer`.
+    /// Counts the UDP datagrams sent on the live QUIC connections with `peer`.
     pub(super) fn sent(&self, peer: NodeId) -> u64 {
         self.datagrams(peer, |stats| stats.udp_tx.datagrams)
     }
@@ -79,17 +81,17 @@ impl Census {
             .sum()
     }
 
-    /// What counts the reads on TCP connections with `peer`, until it is struck.
+    /// Returns the counter of TCP reads for `peer`. It is valid until the peer is removed.
     pub(super) fn tcp(&self, peer: NodeId) -> Arc<AtomicU64> {
         lock(&self.tcp).entry(peer).or_default().heard.clone()
     }
 
-    /// Notes that `peer` can be reached over TCP.
+    /// Records that `peer` is reachable over TCP.
     pub(super) fn prove(&self, peer: NodeId) {
         lock(&self.tcp).entry(peer).or_default().proven = true;
     }
 
-    /// Whether `peer` was reached over TCP, and there are connections still.
+    /// Returns whether `peer` was reached over TCP and still has connections.
     pub(super) fn is_proven(&self, peer: NodeId) -> bool {
         lock(&self.tcp).get(&peer).is_some_and(|tcp| tcp.proven)
     }
@@ -106,7 +108,7 @@ impl Census {
 #[derive(Debug)]
 struct Uses {
     count: usize,
-    /// When `count` last became zero.
+    /// The time at which `count` last became zero.
     since: Instant,
 }
 
@@ -128,13 +130,14 @@ impl Link {
         })
     }
 
-    /// Takes the link into use: it is not closed as unused before the result, and every clone of it, is dropped.
+    /// Marks the link as in use. It is not closed as idle until the guard and all its clones are
+    /// dropped.
     pub(super) fn hold(self: &Arc<Self>) -> Use {
         lock(&self.uses).count += 1;
         Use(self.clone())
     }
 
-    /// Since when nobody uses the link; `None` while somebody does.
+    /// Returns the time at which the link became idle, or `None` while it is in use.
     pub(super) fn unused_since(&self) -> Option<Instant> {
         let uses = lock(&self.uses);
         (uses.count == 0).then_some(uses.since)
@@ -145,7 +148,7 @@ impl Link {
     }
 }
 
-/// A share in a link, held by each half of each stream.
+/// A guard that keeps a link in use. Each half of each stream holds one.
 #[derive(Debug)]
 pub(super) struct Use(Arc<Link>);
 

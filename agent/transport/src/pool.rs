@@ -1,9 +1,9 @@
-//! Which connections there are. One task owns them all: it dials, accepts, hands them out for streams, closes those
-//! that nobody uses, and forgets those that died.
+//! The QUIC connection pool. One task owns all connections. It dials, accepts, lends connections
+//! for streams, closes idle ones, and removes dead ones.
 //!
-//! Two members that dial each other at the same moment end up with two connections. Both stay usable, since either
-//! side may already have streams on either; each side opens new streams on the one that it knew first, and the other
-//! is closed when it has been unused for long enough.
+//! Two members that dial each other at the same time end up with two connections. Both stay usable,
+//! because either side may already have streams on either one. Each side opens new streams on the
+//! one that it saw first, and the other is closed once it has been idle long enough.
 
 mod tasks;
 
@@ -28,17 +28,17 @@ use super::refusals::Refusals;
 use super::tls::Tls;
 use super::{Incoming, Peer};
 
-/// Dials at once. More would wait for the same second; their callers have the registry.
+/// Concurrent dials. Further callers would wait just as long, and can use the registry instead.
 const DIALS_MAX: usize = 256;
 /// Callers that wait for one dial.
 const WAITING_MAX: usize = 1024;
-/// Connections with one peer: two when both dial at once, and as many again while the dead ones of a cut cable are
-/// not noticed yet.
+/// Connections per peer: two if both sides dial at once, and two more while dead connections are
+/// still undetected.
 const LINKS_PER_PEER_MAX: usize = 4;
-/// How often unused connections are looked for, in parts of the time that they may be unused. An unused connection is
-/// not taken into use again in the last part of its time: the other side may be closing it.
+/// Sweeps for idle connections per idle timeout. An idle connection is not reused in the last
+/// interval, because the peer may be closing it.
 const SWEEPS: u32 = 12;
-/// How long a closing transport waits for its peers to hear of it.
+/// How long a closing transport waits for its peers to be notified.
 pub const CLOSE_MAX: Duration = Duration::from_secs(1);
 
 /// A call of `Transport::open` that needs a connection.
@@ -50,10 +50,10 @@ pub(super) struct OpenRequest {
 
 type Reply = oneshot::Sender<Result<Use, NetError>>;
 
-/// What is known of one peer.
+/// The state of one peer.
 #[derive(Default)]
 struct Entry {
-    /// Live connections, the one for new streams first.
+    /// Live connections. New streams use the first.
     links: Vec<Arc<Link>>,
     /// Callers that wait for a dial.
     waiting: Vec<Reply>,
@@ -67,16 +67,16 @@ pub(super) struct Pool {
     streams: mpsc::Sender<Incoming>,
     census: Arc<Census>,
     peers: BTreeMap<NodeId, Entry>,
-    /// The share of a connection in the receive budget.
+    /// Each connection's share of the receive budget.
     window: VarInt,
     dials: Keyed<Peer, Result<Connection, NetError>>,
     handshakes: Keyed<IpAddr, Result<Connection, ConnectionError>>,
-    /// All live connections, and what takes the streams that their peers open.
+    /// All live connections, each with the task that accepts its streams.
     serving: Keyed<Arc<Link>, ConnectionError>,
 }
 
 impl Pool {
-    /// A pool without connections that puts the streams of peers into `streams`.
+    /// Creates an empty pool that sends incoming streams to `streams`.
     pub(super) fn new(
         endpoint: Endpoint,
         tls: Arc<Tls>,
@@ -100,7 +100,8 @@ impl Pool {
         }
     }
 
-    /// Serves `requests` until `closing`, until nobody is left to ask, or until the socket fails.
+    /// Serves `requests` until `closing` is cancelled, all senders are dropped, or the socket
+    /// fails.
     pub(super) async fn run(
         mut self,
         mut requests: mpsc::Receiver<OpenRequest>,
@@ -135,7 +136,7 @@ impl Pool {
 
     fn open(&mut self, OpenRequest { peer, reply }: OpenRequest) {
         if let Some(link) = self.usable(peer.id) {
-            // A caller that is gone drops what it gets.
+            // The caller may be gone.
             let _ = reply.send(Ok(link.hold()));
             return;
         }
@@ -167,7 +168,7 @@ impl Pool {
         if count >= HANDSHAKES_MAX {
             incoming.ignore();
         } else if count >= HANDSHAKES_UNVALIDATED_MAX && incoming.may_retry() {
-            // Fails only for those that may not retry.
+            // This fails only if a retry is not allowed.
             let _ = incoming.retry();
         } else {
             let remote = incoming.remote_address().ip().to_canonical();
@@ -192,13 +193,14 @@ impl Pool {
     fn accepted(&mut self, remote: IpAddr, connection: Connection) {
         match self.tls.bearer(&tasks::shown(&connection)) {
             Ok(peer) => {
-                // The side that dialled closes an unused connection first: it knows whether it is about to use it.
+                // The dialling side closes an idle connection first, because it knows whether it is
+                // about to use it.
                 self.admit(
                     peer,
                     connection,
                     self.timing.unused + self.timing.unused / 4,
                 );
-                // A peer that dialled us spares those who wait for our dial to it.
+                // An incoming connection also serves the callers that wait for a dial to this peer.
                 if self.usable(peer).is_some() {
                     self.answer(peer, &NetError::Full);
                 }
@@ -217,7 +219,8 @@ impl Pool {
                 NetError::Full
             }
             Ok(connection) => {
-                // The verifier has seen to it already; this says it once more where the name is taken into use.
+                // The verifier has already checked this. Check again where the identity is relied
+                // on.
                 connection.close(close::STRANGER, b"stranger");
                 NetError::Protocol
             }
@@ -229,7 +232,7 @@ impl Pool {
         self.answer(peer.id, &otherwise);
     }
 
-    /// Takes a connection whose other end is `peer` into the pool, or closes it if there is no room.
+    /// Adds a connection with `peer` to the pool, or closes it if the pool is full.
     fn admit(&mut self, peer: NodeId, connection: Connection, unused_max: Duration) {
         let known = self.peers.get(&peer).map_or(0, |entry| entry.links.len());
         if known >= LINKS_PER_PEER_MAX || (self.is_full() && !self.make_room()) {
@@ -256,14 +259,14 @@ impl Pool {
         if let Ok(error) = ended {
             let remote = link.connection.remote_address();
             debug!(%peer, %remote, %error, "a connection ended");
-            // A peer that does not accept this agent says so when this agent's side of the handshake is over.
+            // A peer's rejection arrives only after this side's handshake has completed.
             if is_refusal(&error) {
                 self.refusals.note(remote.ip().to_canonical(), &error);
             }
         }
     }
 
-    /// Answers everybody who waits for `peer`, with a link if there is one.
+    /// Replies to all callers that wait for `peer`, with a link if there is one.
     fn answer(&mut self, peer: NodeId, otherwise: &NetError) {
         let link = self.usable(peer).cloned();
         let waiting = self
@@ -280,7 +283,7 @@ impl Pool {
         self.forget_if_empty(peer);
     }
 
-    /// The connection for new streams to `peer`.
+    /// Returns the connection for new streams to `peer`.
     fn usable(&self, peer: NodeId) -> Option<&Arc<Link>> {
         self.peers.get(&peer)?.links.iter().find(|link| {
             let unused = link
@@ -312,7 +315,7 @@ impl Pool {
             .map(|(_, link)| link)
     }
 
-    /// Closes the connection that was unused for longest; false if all are in use.
+    /// Closes the connection that has been idle longest. Returns `false` if all are in use.
     fn make_room(&self) -> bool {
         let longest = self.longest_unused();
         if let Some(link) = longest {
@@ -345,7 +348,7 @@ impl Pool {
         self.dials.shutdown().await;
         self.handshakes.shutdown().await;
         self.endpoint.close(close::ENDING, b"ending");
-        // Their connections are closed, which ends them.
+        // These tasks end because their connections are closed.
         self.serving.drain().await;
         self.peers.clear();
         self.census.clear();

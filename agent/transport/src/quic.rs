@@ -1,6 +1,7 @@
 //! The QUIC endpoint: socket, windows, timers.
 //!
-//! The library's defaults are made for the internet; these are made for machines a millisecond apart.
+//! The library's defaults suit the internet. These settings suit machines that are a millisecond
+//! apart.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,17 +19,19 @@ use tracing::debug;
 
 use super::identity::CertifyError;
 
-/// Times of a connection. One struct, so that tests need not wait as long as agents do.
+/// The timeouts of a connection, in one struct so that tests can shorten them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timing {
-    /// For a whole handshake. Two round trips take milliseconds, but seconds on a crowded link, or where fifty members begin
-    /// at the same moment on one machine. No client waits for it: the registry is asked instead.
+    /// The handshake timeout. Two round trips take milliseconds, but can take seconds on a
+    /// congested link or when fifty members start at once on one machine. No client waits for it,
+    /// because the registry is used instead.
     pub(super) connect: Duration,
-    /// Silence after which a connection is dead. Not the deadline of a request: each request has its own, shorter one.
+    /// The silence after which a connection is dead. Each request has its own, shorter deadline.
     pub(super) idle: Duration,
-    /// How often a quiet connection shows that it lives: two signs in a row may be lost before `idle` is over.
+    /// The keep-alive interval. Two consecutive keep-alives may be lost before `idle` expires.
     pub(super) keep_alive: Duration,
-    /// How long a connection without streams is kept: as long as the pauses between two layers of one pull.
+    /// How long a connection without streams is kept. It covers the pauses between two layers of
+    /// one pull.
     pub(super) unused: Duration,
 }
 
@@ -41,39 +44,47 @@ impl Timing {
     };
 }
 
-/// Streams that a peer may have open at once on one connection: a window of requests for each of some tasks. More
-/// wait at the peer.
+/// Concurrent streams that a peer may open on one connection: a window of requests for each of
+/// several tasks. Further streams wait at the peer.
 const STREAMS_MAX: u32 = 256;
-/// Unread bytes of one stream: 30 ms of 1 Gb/s. Larger pieces stall no one, since they are read as they come.
+/// The receive window of one stream: 30 ms at 1 Gb/s. Larger pieces do not stall, because they are
+/// read as they arrive.
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Unread bytes of one connection at the most; the pool gives a connection its share of [`RECEIVE_BUDGET_BYTES`].
+/// The largest receive window of a connection. The pool gives each connection its share of
+/// [`RECEIVE_BUDGET_BYTES`].
 const WINDOW_BYTES_MAX: u32 = 8 * 1024 * 1024;
-/// And at the least, which a new connection has until it is authenticated: 64 MB/s at a round trip of 1 ms.
+/// The smallest receive window, which a connection has until it is authenticated: 64 MB/s at a
+/// round trip of 1 ms.
 const WINDOW_BYTES_MIN: u32 = 64 * 1024;
-/// Unread bytes of all connections: half of what an agent may spend on buffers.
+/// The sum of all receive windows: half of an agent's buffer budget.
 const RECEIVE_BUDGET_BYTES: u32 = 32 * 1024 * 1024;
-/// Connections at once, dialled and accepted. Beyond it, one that nobody uses makes room, or the new one is refused.
+/// Concurrent connections, dialled and accepted. Beyond this, an idle one is closed or the new one
+/// is rejected.
 pub(super) const CONNECTIONS_MAX: usize = 512;
-/// Bytes sent and not yet acknowledged, per connection: as much as the peer may be willing to take.
+/// Unacknowledged bytes per connection. This matches the peer's largest receive window.
 const SEND_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
-/// Buffers of the socket, as far as the system permits: 30 ms of 1 Gb/s without the process being scheduled.
+/// The socket buffer size, if the system permits it. It covers 30 ms at 1 Gb/s while the process is
+/// not scheduled.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// A guess until the first measurement. Also decides how soon a lost first packet is sent again.
+/// The estimate until the first measurement. It also determines how soon a lost first packet is
+/// retransmitted.
 const INITIAL_RTT: Duration = Duration::from_millis(5);
-/// Largest UDP payload that is tried: what fits into Ethernet frames under IPv6.
+/// The largest UDP payload to probe. It fits in an Ethernet frame with IPv6.
 const UDP_PAYLOAD_BYTES_MAX: u16 = 1452;
-/// The library sends ten payloads as one segmented datagram of at most 64 KiB; above this they are silently lost.
+/// The library sends ten payloads as one segmented datagram of at most 64 KiB. Larger payloads are
+/// silently lost.
 const UDP_PAYLOAD_BYTES_GSO: u16 = 6550;
-/// Packets between two acknowledgements that a receiver is asked for. The default, every second one, costs both ends
-/// CPU time that a path without long queues does not repay.
+/// The requested number of packets per acknowledgement. The default of two costs CPU time at both
+/// ends, with no benefit on a path without long queues.
 const ACK_EVERY: u32 = 10;
-/// Longest wait before an acknowledgement that is not due by [`ACK_EVERY`]: what is said here are mostly single small messages, and
-/// their acknowledgements can go along with others. The end of a piece waits for none: its turn's stream ends with it. The
-/// library asks for no longer waits than this between machines that are less than 25 ms apart.
+/// The longest delay of an acknowledgement that [`ACK_EVERY`] does not trigger. Most traffic is
+/// single small messages, whose acknowledgements can share a later packet. The end of a piece is
+/// not delayed, because its turn's stream ends with it. The library requests no longer delay
+/// between machines that are less than 25 ms apart.
 const ACK_DELAY: Duration = Duration::from_millis(25);
-/// Handshakes from unknown addresses beyond this many must first show that they can receive.
+/// Beyond this many handshakes, new addresses must be validated first.
 pub(super) const HANDSHAKES_UNVALIDATED_MAX: usize = 32;
-/// Handshakes of incoming connections at once; more are not answered and try again by themselves.
+/// Concurrent incoming handshakes. Further ones are ignored, and their peers retry.
 pub(super) const HANDSHAKES_MAX: usize = 128;
 
 const _: () = assert!(UDP_PAYLOAD_BYTES_MAX <= UDP_PAYLOAD_BYTES_GSO);
@@ -81,15 +92,15 @@ const _: () = assert!(CONNECTIONS_MAX * WINDOW_BYTES_MIN as usize <= RECEIVE_BUD
 const _: () =
     assert!(STREAM_WINDOW_BYTES <= WINDOW_BYTES_MAX && STREAM_WINDOW_BYTES <= PieceSize::MAX_BYTES);
 
-/// The share of each of `connections` in the receive budget.
+/// Returns the share of the receive budget for each of `connections`.
 pub(super) fn receive_window(connections: usize) -> VarInt {
     let connections = u32::try_from(connections.max(1)).unwrap_or(u32::MAX);
-    // A power of two, so that it changes seldom while connections come and go.
+    // A power of two, so that it rarely changes as connections come and go.
     let share = 1 << (RECEIVE_BUDGET_BYTES / connections).max(1).ilog2();
     VarInt::from_u32(share.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX))
 }
 
-/// An endpoint on `listen` that accepts connections as `server` says.
+/// Creates an endpoint on `listen` that accepts connections with the `server` configuration.
 pub(super) fn endpoint(listen: SocketAddr, server: ServerConfig) -> io::Result<Endpoint> {
     Endpoint::new(
         EndpointConfig::default(),
@@ -106,7 +117,7 @@ pub(super) fn server(
     let mut server = ServerConfig::with_crypto(Arc::new(
         QuicServerConfig::try_from(tls).map_err(|_| CertifyError)?,
     ));
-    // No migration: members do not change addresses, and nobody shall move a connection elsewhere.
+    // Disable migration: members keep their addresses, and a connection must not be redirected.
     server
         .transport_config(transport(timing))
         .max_incoming(HANDSHAKES_MAX)
@@ -158,7 +169,7 @@ fn socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
     if listen.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // The system may grant less (net.core.rmem_max); transfers are then slower, not wrong.
+    // The system may grant less (net.core.rmem_max), which only slows transfers down.
     for (what, granted) in [
         (
             "receive",

@@ -1,5 +1,5 @@
-//! Counts the peers that were refused, and says so in the log no more than once a minute for each address: whoever
-//! tries again and again, out of malice or with yesterday's secret, must not fill the disk.
+//! Counts rejected peers and logs each address at most once a minute. A peer that keeps retrying,
+//! maliciously or with an old secret, must not fill the disk.
 
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
@@ -10,9 +10,9 @@ use lru::LruCache;
 use tokio::time::{Duration, Instant};
 use tracing::warn;
 
-/// Pause between two log lines about one address.
+/// The interval between log lines about one address.
 const LOG_EVERY: Duration = Duration::from_secs(60);
-/// Addresses remembered; the one that was longest quiet is forgotten first, and may then be logged again.
+/// Addresses to remember. The least recently seen one is evicted, and may then be logged again.
 const ADDRESSES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 pub(super) struct Refusals {
@@ -28,7 +28,7 @@ impl Refusals {
         }
     }
 
-    /// Counts a refusal, and logs it if this address was not logged lately.
+    /// Counts a refusal, and logs it unless this address was logged recently.
     pub(super) fn note(&mut self, remote: IpAddr, reason: &dyn std::fmt::Display) {
         self.metrics.peers_refused.inc();
         if self.is_due(remote, Instant::now()) {
@@ -36,7 +36,7 @@ impl Refusals {
         }
     }
 
-    /// Whether this address is to be logged; it is not again for a while then.
+    /// Returns whether to log this address now, and if so starts its next interval.
     fn is_due(&mut self, remote: IpAddr, now: Instant) -> bool {
         let is_due = self
             .logged

@@ -1,11 +1,12 @@
-//! TLS 1.3 over TCP, for bulk: the same certificates, the same frames, a third of QUIC's CPU time on ordinary Ethernet.
+//! TLS 1.3 over TCP, for bulk transfers. It uses the same certificates and frames as QUIC, at a
+//! third of the CPU time on ordinary Ethernet.
 //!
-//! A connection carries one stream at a time, opened by the side that dialled. When a stream is over at both ends the
-//! connection waits for the next one; a stream that is given up in the middle takes its connection with it. Read in this
-//! order: `wire` (the socket), `conn` (chunks, and where a stream ends), `half` (the two directions of a stream), `tasks`
-//! (handshakes, and what happens between two streams), `pool` (which connections there are).
+//! A connection carries one stream at a time, opened by the dialling side. It is reused once the
+//! stream has ended on both sides. Aborting a stream halfway closes its connection.
 //!
-//! Not here: whether a stream goes over TCP at all (`way`).
+//! Read the modules in this order: `wire` (the socket), `conn` (chunks and stream boundaries),
+//! `half` (the two directions of a stream), `tasks` (handshakes, and the time between streams),
+//! `pool` (all connections). `way` decides whether a stream uses TCP at all.
 
 mod conn;
 mod half;
@@ -25,38 +26,39 @@ pub(super) use pool::{Failure, OpenRequest, Pool};
 
 use super::quic::Timing;
 
-/// Connections at once, dialled and accepted. Beyond it, one that nobody uses makes room, or the new one is refused and
-/// its stream goes over QUIC.
+/// Concurrent connections, dialled and accepted. Beyond this, an idle one is closed, or the new one
+/// is rejected and its stream uses QUIC.
 const CONNECTIONS_MAX: usize = 256;
-/// Connections with one peer in each direction: two requests each for some layers that are pulled at once. More go over
-/// QUIC.
+/// Connections per peer in each direction: two requests for each of several concurrent layers.
+/// Further streams use QUIC.
 const LINKS_PER_PEER_MAX: usize = 16;
-/// Handshakes of incoming connections at once; more are closed.
+/// Concurrent incoming handshakes. Further connections are closed.
 const HANDSHAKES_MAX: usize = 64;
-/// Of these from one address, so that one slow stranger does not keep the others out.
+/// Concurrent handshakes per address, so that one slow host cannot lock out the others.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 16;
-/// Connections in the kernel's queue. More are dialled again by the peer's kernel.
+/// The kernel's accept queue. Beyond this, the peer's kernel retries.
 const BACKLOG: u32 = 128;
-/// Handshakes that this node begins at once.
+/// Concurrent outgoing handshakes.
 const DIALS_MAX: usize = 64;
-/// Bytes read ahead of TLS on a connection that is in use: what the kernel has at hand when it is asked, so that there is
-/// a system call for eight records, not for a quarter of one.
+/// The read-ahead buffer of an active connection. It takes all that the kernel has, so one system
+/// call reads eight TLS records instead of a quarter of one.
 const READ_AHEAD_BYTES_MAX: usize = 128 * 1024;
-/// Where that begins, and what an unused connection may keep: requests are far smaller.
+/// The initial read-ahead, and the most that an idle connection keeps. Requests are far smaller.
 const READ_AHEAD_BYTES_MIN: usize = 4 * 1024;
-/// Bytes that TLS encrypts before they are written, in one system call: fits in the second-level cache with its source, and has
-/// room for a piece of 256 KiB with what goes before and behind it.
+/// Bytes that TLS encrypts for one write call. They fit in the L2 cache together with their source,
+/// and cover a 256 KiB piece with its framing.
 const WRITE_BYTES: usize = 260 * 1024;
-/// Receive buffer of accepted connections: requests only, of up to [`super::FRAME_BYTES_MAX`]. Those that were dialled
-/// have what the kernel finds good (at most `net.ipv4.tcp_rmem`), since a fixed one would be cut to `net.core.rmem_max`, which
-/// is too little for a fast network; what may come on them is bounded by what was asked for.
+/// The receive buffer of accepted connections, which only receive requests of up to
+/// [`super::FRAME_BYTES_MAX`]. Dialled connections use the kernel's autotuning (up to
+/// `net.ipv4.tcp_rmem`), because a fixed size would be capped at `net.core.rmem_max`, which is too
+/// small for a fast network. They only receive data that was requested.
 const ACCEPTED_BUFFER_BYTES: usize = 128 * 1024;
-/// What is read ahead in all of this agent's connections, like the QUIC connections' windows.
+/// The total read-ahead of all connections, like the receive budget for QUIC.
 const RECEIVE_BUDGET_BYTES: usize = 32 * 1024 * 1024;
-/// How often a connection shows that it lives while its peer sends: well below the time after which an upload's slot goes
-/// to another (500 ms).
+/// The keep-alive interval while the peer is sending. It is well below the 500 ms after which an
+/// upload loses its slot.
 const ALIVE_EVERY: Duration = Duration::from_millis(100);
-/// Probes in a row that may be lost before a connection without traffic is dead.
+/// Consecutive probes that may be lost before an idle connection is dead.
 const PROBES: u32 = 3;
 
 const _: () = assert!(CONNECTIONS_MAX * READ_AHEAD_BYTES_MAX <= RECEIVE_BUDGET_BYTES);
@@ -64,7 +66,7 @@ const _: () = assert!(
     READ_AHEAD_BYTES_MIN < READ_AHEAD_BYTES_MAX && HANDSHAKES_PER_ADDRESS_MAX < HANDSHAKES_MAX
 );
 
-/// Listens on `listen`; an unspecified IPv6 address listens for IPv4 as well.
+/// Listens on `listen`. An unspecified IPv6 address also accepts IPv4.
 pub(super) fn listen(listen: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(
         Domain::for_address(listen),
@@ -74,9 +76,9 @@ pub(super) fn listen(listen: SocketAddr) -> io::Result<TcpListener> {
     if listen.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // A port that connections of the agent's former run still linger on is free.
+    // Allow binding while connections from the agent's previous run linger on the port.
     socket.set_reuse_address(true)?;
-    // Accepted sockets have it from the listener.
+    // Accepted sockets inherit this from the listener.
     socket.set_recv_buffer_size(ACCEPTED_BUFFER_BYTES)?;
     socket.set_nonblocking(true)?;
     socket.bind(&listen.into())?;
@@ -84,7 +86,7 @@ pub(super) fn listen(listen: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Connects to `remote` from the address that this agent listens on, where that is a certain one.
+/// Connects to `remote`, from this agent's listen address if that is a specific one.
 async fn connect(listen: SocketAddr, remote: SocketAddr, timing: &Timing) -> io::Result<TcpStream> {
     let socket = if remote.is_ipv4() {
         TcpSocket::new_v4()?
@@ -99,11 +101,12 @@ async fn connect(listen: SocketAddr, remote: SocketAddr, timing: &Timing) -> io:
     Ok(stream)
 }
 
-/// No waiting for more bytes; and a peer that is dead, frozen or cut off is noticed as soon as on QUIC.
+/// Disables Nagle's algorithm, and detects a dead, frozen or unreachable peer as quickly as QUIC
+/// does.
 fn set_up(stream: &TcpStream, timing: &Timing) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let idle = u32::try_from(timing.idle.as_millis()).unwrap_or(u32::MAX);
-    // Also ends a connection whose probes are not answered, whatever the number of probes.
+    // This also ends a connection with unanswered probes, regardless of the probe count.
     rustix::net::sockopt::set_tcp_user_timeout(stream, idle)?;
     rustix::net::sockopt::set_tcp_keepcnt(stream, PROBES)?;
     // The kernel counts in seconds.

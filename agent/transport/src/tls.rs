@@ -1,9 +1,9 @@
-//! TLS 1.3 in which both sides show a certificate of [`identity`], and nothing weaker.
+//! Mutual TLS 1.3 with the certificates from [`identity`]. Nothing weaker is accepted.
 //!
-//! The ordinary verifiers look for a chain to a trust anchor and for a name; here the membership tag takes their place,
-//! so both sides bring their own verifier. This is the one file that replaces the verification of a TLS client, and it
-//! replaces it by a stricter one. Sessions are never resumed: a resumed session would skip the certificate and with it
-//! the question which member answered.
+//! The standard verifiers check a name and a chain to a trust anchor. The membership tag replaces
+//! both, so each side uses a custom verifier. This is the only file that replaces the verification
+//! of a TLS client, and the replacement is stricter. Sessions are never resumed, because resumption
+//! would skip the certificate and the check of the member's identity.
 
 use std::sync::{Arc, OnceLock};
 
@@ -23,10 +23,10 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime, alg_id};
 
 use super::identity::{self, CertifyError, Credentials, Refusal};
 
-/// The protocol and its version: agents of versions that do not understand each other fail at the handshake.
+/// The protocol and its version. Incompatible agents fail at the handshake.
 pub(super) const ALPN: &[u8] = b"darter/1";
 
-/// Makes the TLS configurations of one agent.
+/// Builds the TLS configurations of one agent.
 #[derive(Debug)]
 pub(super) struct Tls {
     keys: Arc<ClusterKeys>,
@@ -34,11 +34,11 @@ pub(super) struct Tls {
     certified: Arc<SingleCertAndKey>,
 }
 
-/// Where a dial's verifier leaves its reason, since TLS passes on no more than an alert.
+/// Holds the reason that a dial's verifier rejected the peer, since TLS only reports an alert.
 pub(super) type Verdict = Arc<OnceLock<Refusal>>;
 
 impl Tls {
-    /// The configurations that prove `node` a member of the cluster of `keys`.
+    /// Creates configurations that authenticate `node` as a member of the cluster of `keys`.
     pub(super) fn new(keys: Arc<ClusterKeys>, node: &NodeKey) -> Result<Self, CertifyError> {
         Self::with_credentials(keys, identity::certify(node)?)
     }
@@ -47,7 +47,8 @@ impl Tls {
         keys: Arc<ClusterKeys>,
         credentials: Credentials,
     ) -> Result<Self, CertifyError> {
-        // AES-128-GCM first: the cheapest where the CPU helps, and QUIC needs it for its first packets in any case.
+        // Prefer AES-128-GCM. It is the cheapest with CPU support, and QUIC needs it for its first
+        // packets anyway.
         let provider = CryptoProvider {
             cipher_suites: vec![
                 aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256,
@@ -68,7 +69,8 @@ impl Tls {
         })
     }
 
-    /// For incoming connections: a client without a member's certificate is refused in the handshake.
+    /// Returns the server configuration. Its handshake rejects any client without a member's
+    /// certificate.
     pub(super) fn server(&self) -> Result<ServerConfig, CertifyError> {
         let verifier = self.verifier(None);
         let mut config = ServerConfig::builder_with_provider(self.provider.clone())
@@ -83,7 +85,8 @@ impl Tls {
         Ok(config)
     }
 
-    /// For a connection to `expected`, and nobody else. The verdict is filled if the certificate is refused.
+    /// Returns a client configuration that accepts only `expected`. The verdict is set if the
+    /// certificate is rejected.
     pub(super) fn client(&self, expected: NodeId) -> Result<(ClientConfig, Verdict), CertifyError> {
         let verdict = Verdict::default();
         let verifier = self.verifier(Some((expected, verdict.clone())));
@@ -100,7 +103,7 @@ impl Tls {
         Ok((config, verdict))
     }
 
-    /// Who is at the other end of a finished handshake, from the certificates that were shown in it.
+    /// Returns the peer of a completed handshake, given the certificates that it presented.
     pub(super) fn bearer(&self, shown: &[CertificateDer<'_>]) -> Result<NodeId, Refusal> {
         let (certificate, others) = shown.split_first().ok_or(Refusal::Unreadable)?;
         Ok(identity::member(&self.keys, certificate, others)?.node())
@@ -115,7 +118,7 @@ impl Tls {
     }
 }
 
-/// Accepts members of the cluster, or the one that was dialled only.
+/// Accepts any member of the cluster, or only the one that was dialled.
 #[derive(Debug)]
 struct MemberVerifier {
     keys: Arc<ClusterKeys>,
@@ -141,7 +144,7 @@ impl MemberVerifier {
             (Err(refusal), _) => refusal,
         };
         if let Some((_, verdict)) = &self.dialled {
-            // The first reason stands; a handshake asks once.
+            // A handshake verifies once, so the first reason is kept.
             let _ = verdict.set(refusal);
         }
         Err(Error::InvalidCertificate(CertificateError::Other(
@@ -172,8 +175,8 @@ impl ServerCertVerifier for MemberVerifier {
         Err(PeerIncompatible::Tls13RequiredForQuic.into())
     }
 
-    /// Checks the handshake's signature against the very key whose tag was checked, so that two readings of one
-    /// certificate cannot name two keys.
+    /// Verifies the handshake's signature with the same key whose tag was checked. Two parsers
+    /// therefore cannot read different keys from one certificate.
     fn verify_tls13_signature(
         &self,
         message: &[u8],

@@ -1,22 +1,22 @@
-//! Which of the two transports a stream goes over. The one place that decides it.
+//! The only place that chooses the transport for a stream.
 //!
-//! Over ordinary Ethernet TLS over TCP takes a third of the CPU time of QUIC, and over jumbo frames no more than it
-//! (`cargo bench -p darter-agent --bench transport`), so what is cheaper is a question of whether TCP gets through. QUIC
-//! carries what is small or stays open: one connection is for any number of calls and sessions, and its datagrams tell
-//! whether a peer is alive.
+//! TLS over TCP takes a third of QUIC's CPU time on ordinary Ethernet, and no more than QUIC with
+//! jumbo frames (`cargo bench -p darter-agent --bench transport`). TCP is therefore cheaper
+//! whenever it is reachable. QUIC carries small and long-lived streams: one connection serves any
+//! number of calls and sessions, and its datagrams show whether a peer is alive.
 
 use darter_swarm::times;
 use tokio::time::Duration;
 
-/// What the operator wants.
+/// The transport mode that the operator configured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// Pieces over TCP where it gets through, everything else over QUIC.
+    /// Pieces use TCP if it is reachable. Everything else uses QUIC.
     #[default]
     Auto,
-    /// Everything over QUIC; TCP is not even listened on.
+    /// Everything uses QUIC, and there is no TCP listener.
     Quic,
-    /// Everything over TCP where it gets through.
+    /// Everything uses TCP if it is reachable.
     Tcp,
 }
 
@@ -26,14 +26,16 @@ pub(super) enum Cargo {
     Bulk,
 }
 
-/// How long TCP may take to a connection before a stream goes over QUIC; the connection is there for the next one. Below the time
-/// after which a peer is taken for silent, and far above what a handshake takes in a data centre, 2 to 3 ms: where fifty members
-/// begin at the same moment on busy machines it is a tenth of a second, and a piece over QUIC costs three times the CPU time.
+/// How long a stream waits for a TCP connection before it uses QUIC. The connection then serves the
+/// next stream. This is below the time after which a peer counts as silent, and far above the 2 to
+/// 3 ms of a handshake in a data centre. A handshake takes a tenth of a second when fifty members
+/// start at once on busy machines, and a piece over QUIC costs three times the CPU time.
 pub(super) const PATIENCE: Duration = Duration::from_millis(200);
 
-/// How long a stream that this agent opened over TCP may bring nothing at all. Then the peer's next streams go over QUIC: a path may
-/// pass on the handshake and swallow all full packets, where a host's MTU is larger than the network's. Whoever gives a piece
-/// shows more often that it lives. Calls and sessions may be silent for as long as a connection.
+/// Returns the timeout for the first bytes on a TCP stream that this agent opened. If it expires,
+/// later streams to that peer use QUIC. A path may pass the handshake but drop all full packets if
+/// a host's MTU exceeds the network's. An uploader sends keep-alives more often than this. Calls
+/// and sessions may be silent for as long as a connection.
 pub(super) fn first_max(mode: Mode, idle: Duration) -> Duration {
     if mode == Mode::Auto {
         times::GONE.min(idle)

@@ -1,4 +1,5 @@
-//! What the pool waits for in tasks of its own: handshakes in both directions, and the streams of a live connection.
+//! The pool's background tasks: handshakes in both directions, and accepting streams on live
+//! connections.
 
 use std::sync::Arc;
 
@@ -14,10 +15,11 @@ use crate::quic::{self, Timing};
 use crate::tls::Tls;
 use crate::{Incoming, Peer, canonical, error};
 
-/// Name that QUIC asks for. Not sent, and not looked at: a peer is its key.
+/// The server name that QUIC requires. It is neither sent nor checked, because a peer is identified
+/// by its key.
 const SERVER_NAME: &str = "darter";
 
-/// Dials `peer`, which must answer itself.
+/// Dials `peer` and verifies its identity.
 pub(super) async fn dial(
     endpoint: Endpoint,
     tls: Arc<Tls>,
@@ -25,7 +27,7 @@ pub(super) async fn dial(
     timing: Timing,
 ) -> Result<Connection, NetError> {
     let (config, verdict) = tls.client(peer.id)?;
-    // Fails for addresses that cannot be sent to, such as IPv6 from an IPv4 socket.
+    // This fails for unreachable address families, such as IPv6 from an IPv4 socket.
     let connecting = endpoint.connect_with(quic::client(config, &timing)?, peer.addr, SERVER_NAME);
     let outcome = timeout(
         timing.connect,
@@ -52,8 +54,8 @@ pub(super) async fn shake(
         .unwrap_or(Err(ConnectionError::TimedOut))
 }
 
-/// Passes on the streams that the peer opens, until the connection ends; says why it did. While the queue is full,
-/// one stream waits here and the others in the connection.
+/// Forwards the streams that the peer opens until the connection ends, and returns the reason.
+/// While the queue is full, one stream waits here and the rest wait in the connection.
 pub(super) async fn serve(link: Arc<Link>, streams: mpsc::Sender<Incoming>) -> ConnectionError {
     loop {
         let (send, receive) = match link.connection.accept_bi().await {
@@ -75,7 +77,7 @@ pub(super) async fn serve(link: Arc<Link>, streams: mpsc::Sender<Incoming>) -> C
     }
 }
 
-/// The certificates that the peer of a finished handshake has shown.
+/// Returns the certificates that the peer presented in a completed handshake.
 pub(super) fn shown(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let identity = connection
         .peer_identity()

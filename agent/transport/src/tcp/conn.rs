@@ -1,11 +1,12 @@
-//! One connection: TLS over the socket, and chunks inside, so that both sides know where a stream ends.
+//! One TCP connection: TLS over the socket, with chunks inside that mark where a stream ends.
 //!
-//! A chunk is a u32, little endian: what it is in the highest three bits, and for data how many bytes follow in the
-//! others. `END` ends a direction and is answered with `ACK`; when both have been said in both directions, the next stream
-//! begins. `ALIVE` means nothing but that the process is alive; an accepted connection begins with it, so that the dialler
-//! knows that it was let in.
+//! A chunk header is a little-endian u32. The top three bits are the kind, and for data the rest is
+//! the length. `END` ends a direction and is answered with `ACK`. The next stream begins once both
+//! have been sent in both directions. `ALIVE` is a keep-alive. An accepted connection starts with
+//! one, which shows the dialler that it was accepted.
 //!
-//! Everything is polled, by whichever half of the stream needs it; nothing here waits for two things.
+//! Either half of the stream polls the connection as needed. No method waits for two things at
+//! once.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -24,16 +25,17 @@ use super::wire::Wire;
 use super::{ALIVE_EVERY, WRITE_BYTES};
 use crate::error::NetError;
 
-/// Bytes of a chunk's header.
+/// The size of a chunk header.
 const HEAD_BYTES: usize = 4;
-/// Where its kind begins.
+/// The bit position of the kind in a header.
 const KIND_SHIFT: u32 = 29;
-/// Data of one chunk: between two chunks there is room for a sign of life.
+/// The largest data chunk. Keep-alives can be sent between chunks.
 const CHUNK_BYTES_MAX: usize = 1024 * 1024;
-/// Of what is to be written, so many parts are given to TLS at a time: a chunk with a frame and a piece, what waits before it and
-/// the end behind it.
+/// Buffers passed to TLS per write: a chunk with a frame and a piece, anything queued before it,
+/// and the end marker.
 const PARTS_AT_ONCE: usize = 8;
-/// What is read and thrown away of a stream that nobody wants any more, before its connection is closed instead.
+/// Bytes of an abandoned stream that are read and discarded. Beyond this, the connection is closed
+/// instead.
 const UNWANTED_BYTES_MAX: usize = 64 * 1024;
 
 const _: () = assert!(CHUNK_BYTES_MAX < 1 << KIND_SHIFT);
@@ -41,17 +43,17 @@ const _: () = assert!(CHUNK_BYTES_MAX < 1 << KIND_SHIFT);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub(super) enum Kind {
-    /// Bytes of the stream follow.
+    /// Stream data follows.
     Data = 0,
     /// The direction ends.
     End = 1,
-    /// The end has come, and all before it.
+    /// Acknowledges the end and all data before it.
     Ack = 2,
     /// The process is alive.
     Alive = 3,
-    /// What is sent is not wanted.
+    /// The receiver wants no more data.
     Stop = 4,
-    /// There is no room for this connection.
+    /// The peer has no capacity for this connection.
     Full = 5,
 }
 
@@ -70,37 +72,37 @@ impl Kind {
     }
 
     fn head(self, bytes: usize) -> Bytes {
-        // Fits: a chunk has at most a megabyte.
+        // The length fits, because a chunk has at most a megabyte.
         Bytes::copy_from_slice(&((self as u32) << KIND_SHIFT | bytes as u32).to_le_bytes())
     }
 }
 
-/// A connection whose other end is proven.
+/// A connection to an authenticated peer.
 #[derive(Debug)]
 pub(super) struct Conn {
     tls: TlsStream<Wire>,
-    /// Counts what comes from the peer, on all its connections.
+    /// Counts the reads from the peer, across all its connections.
     heard: Arc<AtomicU64>,
     head: [u8; HEAD_BYTES],
     head_read: usize,
-    /// Unread bytes of the data chunk that is being read.
+    /// Unread bytes of the current data chunk.
     unread: usize,
     ended_by_peer: bool,
     stopped_by_peer: bool,
     acknowledged: bool,
-    /// What TLS has not taken yet: heads of chunks, and what data chunks have.
+    /// Chunk headers and data that TLS has not accepted yet.
     out: VecDeque<Bytes>,
     /// Bytes in `out` up to the end of its last data chunk.
     unwritten: usize,
     ended: bool,
-    /// Why the connection is of no more use.
+    /// The error that made the connection unusable.
     failure: Option<NetError>,
     wrote: Instant,
-    /// When something last came, or else when the stream began.
+    /// The time of the last read, or else the start of the stream.
     heard_at: Instant,
-    /// When the stream began.
+    /// The start of the stream.
     began: Instant,
-    /// Who waits for what comes.
+    /// The task that waits for incoming data.
     reader: Option<Waker>,
 }
 
@@ -132,8 +134,8 @@ impl Conn {
 
     // === Sending ===
 
-    /// Writes `parts`, one after the other, as far as the socket takes them, and the direction's end behind the `last`; ready when
-    /// it has taken all. What is left in them has not been taken yet.
+    /// Writes `parts` in order, followed by the end of the direction if `last` is set. Ready once
+    /// the socket has accepted everything. Bytes that remain in `parts` have not been accepted yet.
     pub(super) fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -162,7 +164,8 @@ impl Conn {
         }
     }
 
-    /// Makes a data chunk of what `parts` have, as far as it fits; in one record, and one packet, with what goes before and behind.
+    /// Queues as much of `parts` as fits in one data chunk. The chunk shares a TLS record and a
+    /// packet with its neighbours in the queue.
     fn queue(&mut self, parts: &mut [Bytes], last: bool) {
         let bytes = parts
             .iter()
@@ -189,7 +192,8 @@ impl Conn {
         self.out.push_back(Kind::End.head(0));
     }
 
-    /// Says that nothing more comes. What is in the middle of a chunk cannot end cleanly: the connection is cut then.
+    /// Ends the sending direction. A stream cannot end cleanly in the middle of a chunk, so the
+    /// connection is closed in that case.
     pub(super) fn end(&mut self, complete: bool) {
         if self.unwritten > 0 || !self.ended && !complete {
             self.ended = true;
@@ -200,29 +204,30 @@ impl Conn {
         }
     }
 
-    /// Queues a chunk without data, and sends it if that can be done at once; otherwise it goes before whatever is sent next.
+    /// Queues a control chunk and sends it if that does not block. Otherwise it precedes the next
+    /// write.
     pub(super) fn say(&mut self, kind: Kind) {
         self.out.push_back(kind.head(0));
         self.send_queued();
     }
 
-    /// Tells the peer that what it sends is not wanted, unless it has ended.
+    /// Asks the peer to stop sending, unless it has already ended its direction.
     pub(super) fn say_unwanted(&mut self) {
         if !self.ended_by_peer {
             self.say(Kind::Stop);
         }
     }
 
-    /// Sends what is queued, if that can be done at once.
+    /// Sends the queue if that does not block.
     fn send_queued(&mut self) {
-        // Whoever waits to write has its waker in the socket, which must not be replaced.
+        // A blocked writer has registered its waker with the socket, and it must not be replaced.
         if self.is_flushed() && self.unwritten == 0 {
-            // An error comes again with the next use.
+            // Any error is returned again by the next call.
             let _ = self.poll_out(&mut Context::from_waker(Waker::noop()));
         }
     }
 
-    /// Sends what is queued.
+    /// Sends the queue.
     pub(super) fn poll_out(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         self.sound()?;
         while !self.out.is_empty() {
@@ -239,7 +244,7 @@ impl Conn {
         self.poll_flush(cx)
     }
 
-    /// TLS has taken this number of bytes.
+    /// Removes the bytes that TLS has accepted from the queue.
     fn written(&mut self, mut bytes: usize) {
         self.unwritten = self.unwritten.saturating_sub(bytes);
         self.wrote = Instant::now();
@@ -268,7 +273,8 @@ impl Conn {
 
     // === Receiving ===
 
-    /// Reads at most `max` bytes of the stream into `into`; `false` at its end.
+    /// Reads at most `max` bytes of the stream into `into`. Returns `false` at the end of the
+    /// stream.
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -298,7 +304,8 @@ impl Conn {
         Poll::Ready(Ok(true))
     }
 
-    /// Takes note of what comes that is not data: signs of life, acknowledgements. Pending until data comes, or the end.
+    /// Processes control chunks such as keep-alives and acknowledgements. Pending until data
+    /// arrives or the end is acknowledged.
     pub(super) fn poll_listen(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         while self.unread == 0 && !(self.ended && self.acknowledged) {
             ready!(self.poll_chunk(cx))?;
@@ -306,8 +313,8 @@ impl Conn {
         Poll::Ready(Ok(()))
     }
 
-    /// Ready when the peer has acknowledged the end of what was sent, or does not want it. Data of the peer that nobody has
-    /// read is in front of the acknowledgement: then nothing is waited for.
+    /// Ready once the peer has acknowledged the end or declined the data. Also ready if unread data
+    /// from the peer is in front of the acknowledgement.
     pub(super) fn poll_acknowledged(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         if let Poll::Ready(Err(error)) = self.poll_out(cx) {
             return Poll::Ready(Err(error));
@@ -318,7 +325,7 @@ impl Conn {
         Poll::Ready(Ok(()))
     }
 
-    /// Reads the head of the next chunk.
+    /// Reads the header of the next chunk.
     pub(super) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Kind, NetError>> {
         self.sound()?;
         while self.head_read < HEAD_BYTES {
@@ -341,7 +348,8 @@ impl Conn {
             Some(Kind::End) if !self.ended_by_peer => {
                 self.ended_by_peer = true;
                 self.out.push_back(Kind::Ack.head(0));
-                // Otherwise it goes with what is sent next: at least this direction's end.
+                // Otherwise the `ACK` goes out with the next write, at the latest with this
+                // direction's end.
                 if self.ended {
                     self.send_queued();
                 }
@@ -366,7 +374,7 @@ impl Conn {
         Ok(())
     }
 
-    /// Remembers who waits, if it has to wait.
+    /// Stores the reader's waker if the poll is pending.
     fn waits<T>(&mut self, cx: &Context<'_>, polled: Poll<T>) -> Poll<T> {
         if polled.is_pending()
             && !self
@@ -379,28 +387,29 @@ impl Conn {
         polled
     }
 
-    /// A stream begins: the peer's silence counts from now on.
+    /// Starts a stream. The peer's silence is measured from now.
     pub(super) fn begins(&mut self) {
         self.began = Instant::now();
         self.heard_at = self.began;
     }
 
-    /// How long nothing has come that was read.
+    /// Returns the time since the last successful read.
     pub(super) fn silent_for(&self) -> Duration {
         self.heard_at.elapsed()
     }
 
-    /// Shows the peer that this process lives, and looks whether it does: nothing that comes for `idle`, though it says every
-    /// `keep_alive` that it lives, means that it is dead, frozen or cut off. Until anything has come, `first` is the limit.
+    /// Sends a keep-alive if one is due, and checks that the peer is alive. The peer sends one
+    /// every `keep_alive`, so silence for `idle` means that it is dead, frozen or unreachable.
+    /// Before its first bytes, the limit is `first`.
     pub(super) fn pulse(&mut self, keep_alive: Duration, idle: Duration, first: Duration) {
         if self.wrote.elapsed() >= keep_alive && self.out.is_empty() {
             self.say(Kind::Alive);
         }
         self.send_queued();
-        // Takes the place of whoever waits, who is woken for it.
+        // This poll replaces the reader's waker, so the reader is woken afterwards.
         let reader = self.reader.take();
         let heard = self.poll_listen(&mut Context::from_waker(Waker::noop()));
-        // Data that nobody reads hides what comes behind it.
+        // Unread data hides any keep-alives behind it.
         let silence_max = if self.heard_at == self.began {
             first
         } else {
@@ -424,12 +433,13 @@ impl Conn {
         Poll::Ready(Ok(()))
     }
 
-    /// Brings the stream to its end at both sides, throwing away what is left of it; then the next can begin.
+    /// Completes the stream on both sides and discards its remaining data, so that the next stream
+    /// can begin.
     pub(super) fn poll_over(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         self.end(true);
         let mut unwanted = BytesMut::new();
         loop {
-            // Both directions: what is said while reading goes out as well.
+            // Poll both directions, because reading may queue control chunks.
             let written = self.poll_out(cx)?;
             if self.ended_by_peer && self.acknowledged {
                 ready!(written);
@@ -456,16 +466,17 @@ impl Conn {
         Poll::Ready(Ok(()))
     }
 
-    /// Whether an unused connection can be used: it is not closed and nothing has come that nobody asked for.
+    /// Returns whether an idle connection is reusable: it is open and has received no unexpected
+    /// data.
     pub(super) fn is_usable(&mut self) -> bool {
         self.poll_request(&mut Context::from_waker(Waker::noop()))
             .is_pending()
     }
 
-    /// Closes the socket in both directions at once. Whoever waits for it learns of it.
+    /// Shuts the socket down in both directions, which wakes any waiting task.
     pub(super) fn cut(&mut self, reason: NetError) {
         self.failure.get_or_insert(reason);
-        // Fails where it is closed already.
+        // This fails if the socket is already closed.
         let _ = SockRef::from(self.tls.get_ref().0.stream()).shutdown(std::net::Shutdown::Both);
     }
 
@@ -478,7 +489,7 @@ impl Conn {
     }
 }
 
-/// What the failure of a socket, or of TLS on it, means to whoever uses the stream.
+/// Converts a socket or TLS error into the error for the stream's user.
 pub(super) fn lost(error: &io::Error) -> NetError {
     match tls_error(error) {
         Some(rustls::Error::AlertReceived(_)) => NetError::RefusedByPeer,
@@ -492,7 +503,7 @@ pub(super) fn lost(error: &io::Error) -> NetError {
     }
 }
 
-/// The TLS library's own error in one of a socket.
+/// Extracts the TLS library's error from an I/O error.
 pub(super) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref().and_then(|inner| inner.downcast_ref())
 }

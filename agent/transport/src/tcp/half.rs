@@ -1,7 +1,8 @@
-//! The two directions of a stream on a connection. When both are dropped, the connection goes back to its owner.
+//! The two directions of a stream on a connection. Once both are dropped, the connection returns to
+//! its owner.
 //!
-//! Each half polls the connection under a lock that is held for the poll, never across an await. A half registers the
-//! waker of its own task for its own direction only: reading and writing have one each.
+//! Each half locks the connection for one poll, never across an await. A half registers its task's
+//! waker only for its own direction, so reading and writing have one waker each.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -24,7 +25,7 @@ struct Shared {
 
 impl Shared {
     fn with<T>(&self, act: impl FnOnce(&mut Conn) -> T) -> Option<T> {
-        // Nothing that runs under the lock can panic halfway, but for the TLS library, which then fails again.
+        // Only the TLS library can panic under this lock, and it then fails again on the next use.
         lock(&self.conn).as_mut().map(act)
     }
 
@@ -44,7 +45,7 @@ impl Drop for Shared {
             .unwrap_or_else(PoisonError::into_inner)
             .take();
         if let (Some(conn), Some(back)) = (conn, self.back.take()) {
-            // Where the owner is gone the connection is closed.
+            // If the owner is gone, the connection is closed.
             let _ = back.send(conn);
         }
     }
@@ -64,13 +65,13 @@ pub(crate) struct RecvHalf {
     shared: Arc<Shared>,
 }
 
-/// A connection that is in use, as its owner sees it.
+/// The owner's handle to a connection that is in use.
 pub(super) struct Lent {
     shared: Weak<Shared>,
     returned: oneshot::Receiver<Conn>,
 }
 
-/// The halves of a stream on `conn`.
+/// Creates the halves of a stream on `conn`.
 pub(super) fn open_halves(conn: Conn) -> (SendHalf, RecvHalf, Lent) {
     let (back, returned) = oneshot::channel();
     let shared = Arc::new(Shared {
@@ -92,12 +93,12 @@ pub(super) fn open_halves(conn: Conn) -> (SendHalf, RecvHalf, Lent) {
 }
 
 impl Lent {
-    /// Waits until both halves are dropped, and gives the connection back. Cancelling is harmless.
+    /// Waits until both halves are dropped, and returns the connection. Cancel safe.
     pub(super) async fn returned(&mut self) -> Result<Conn, NetError> {
         (&mut self.returned).await.map_err(|_| NetError::Closed)
     }
 
-    /// Does something with the connection while it is in use.
+    /// Runs `act` on the connection if it is still in use.
     pub(super) fn with(&self, act: impl FnOnce(&mut Conn)) {
         if let Some(shared) = self.shared.upgrade() {
             shared.with(act);
@@ -106,8 +107,9 @@ impl Lent {
 }
 
 impl SendHalf {
-    /// Sends `parts`, and ends the direction behind the `last`; what is left in them has not been taken yet. Where nobody else
-    /// waits for what comes, it listens for the peer's signs of life meanwhile.
+    /// Sends `parts`, then ends the direction if `last` is set. Bytes that remain in `parts` have
+    /// not been accepted yet. With `listens`, which requires that no other task is reading, also
+    /// processes the peer's keep-alives.
     pub(crate) async fn write(
         &mut self,
         parts: &mut [Bytes],
@@ -133,7 +135,7 @@ impl SendHalf {
         self.shared.with(|conn| conn.end(complete));
     }
 
-    /// Waits until the peer has all of it or does not want it. Nobody else may wait for what comes.
+    /// Waits until the peer has received or declined all data. No other task may be reading.
     pub(crate) async fn delivered(&mut self) -> Result<(), NetError> {
         poll_fn(|cx| self.shared.poll(|conn| conn.poll_acknowledged(cx))).await
     }
@@ -146,7 +148,7 @@ impl Drop for SendHalf {
 }
 
 impl RecvHalf {
-    /// Reads at most `max` bytes into `into`; `false` at the end of the stream.
+    /// Reads at most `max` bytes into `into`. Returns `false` at the end of the stream.
     pub(crate) async fn read(&mut self, into: &mut BytesMut, max: usize) -> Result<bool, NetError> {
         poll_fn(|cx| self.shared.poll(|conn| conn.poll_read(cx, into, max))).await
     }
@@ -154,7 +156,7 @@ impl RecvHalf {
 
 impl Drop for RecvHalf {
     fn drop(&mut self) {
-        // A stream that is dropped as a whole is brought to its end by the connection's owner.
+        // If both halves are dropped, the connection's owner ends the stream.
         if Arc::strong_count(&self.shared) > 1 {
             self.shared.with(|conn| conn.say_unwanted());
         }

@@ -1,5 +1,6 @@
-//! Which TCP connections there are. One task owns them all: it dials, accepts, hands them out for streams, takes them back,
-//! closes those that nobody uses, and remembers for a while who cannot be reached in this way.
+//! The TCP connection pool. One task owns all connections. It dials, accepts, lends connections for
+//! streams, takes them back, and closes idle ones. It also remembers for a while which peers are
+//! unreachable over TCP.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -35,22 +36,22 @@ use crate::tls::Tls;
 use crate::way::PATIENCE;
 use crate::{Incoming, Peer, canonical};
 
-/// How long a peer that could not be reached, or whose stream has stalled, is not dialled again. It has another name when it was restarted, so this is
-/// about what lies between: a firewall that is being changed.
+/// The backoff for a peer that was unreachable or whose stream stalled. A restarted peer has a new
+/// id, so this only delays noticing a change in the network, such as a firewall.
 const FAILED_FOR: Duration = Duration::from_secs(300);
-/// Peers that this is remembered of; of more, the one that it was remembered of first is dialled again.
+/// Failed peers to remember. Beyond this, the oldest may be dialled again.
 const FAILED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// Callers that wait for a connection with one peer.
 const WAITING_MAX: usize = 64;
-/// A connection is unused no longer than this part of the time that a QUIC connection may be: one is for one stream, so
-/// there are more of them, and a new one takes milliseconds.
+/// The idle timeout is QUIC's divided by this. A TCP connection carries one stream, so there are
+/// more of them, and a new one takes milliseconds.
 const UNUSED_PART: u32 = 3;
-/// How often unused connections are looked for, in parts of that time; see the QUIC pool.
+/// Sweeps for idle connections per idle timeout; see the QUIC pool.
 const SWEEPS: u32 = 12;
-/// Pause after the system could not accept a connection, such as for want of descriptors.
+/// The delay after a failed accept, such as for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A call for a stream, or merely for a connection that there is none of.
+/// A request for a stream, or only for a connection if there is none.
 #[derive(Debug)]
 pub(crate) struct OpenRequest {
     pub(crate) peer: Peer,
@@ -59,33 +60,33 @@ pub(crate) struct OpenRequest {
 
 type Reply = oneshot::Sender<Result<Stream, Failure>>;
 
-/// Why there is no stream over TCP.
+/// The reason a stream cannot use TCP.
 #[derive(Debug, Clone)]
 pub(crate) enum Failure {
-    /// Nobody listens there: the member is of an earlier version, or has been told to use QUIC.
+    /// The port is closed: the member runs an earlier version or is configured for QUIC.
     Closed,
-    /// Nobody answers: something in between lets nothing through.
+    /// There is no response: something on the path drops the packets.
     Silent,
-    /// It has taken longer than a stream waits, and goes on.
+    /// The dial takes longer than a stream waits, and is still in progress.
     Slow,
-    /// One of the two has no connection to spare.
+    /// One side has reached its connection limit.
     Full,
-    /// One of the two did not accept who the other is.
+    /// One side rejected the other's identity.
     Refused(NetError),
-    /// It did not get as far as that.
+    /// The connection failed before authentication.
     Broken,
-    /// It was one of the above a while ago, or a stream has stalled, and it has not been tried again.
+    /// A dial failed or a stream stalled recently, so no new attempt was made.
     Remembered,
     /// This transport is being closed.
     Ending,
 }
 
-/// What is known of one peer.
+/// The state of one peer.
 #[derive(Default)]
 struct Entry {
-    /// Connections that this agent dialled and nobody uses, the one used last at the end.
+    /// Idle connections that this agent dialled, most recently used last.
     idle: Vec<(Instant, Conn)>,
-    /// Callers that wait for one.
+    /// Callers that wait for a connection.
     waiting: VecDeque<Reply>,
 }
 
@@ -95,7 +96,7 @@ pub(crate) struct Pool {
     acceptor: TlsAcceptor,
     tls: Arc<Tls>,
     timing: Timing,
-    /// How long a stream that this agent opened may bring nothing at all.
+    /// The timeout for the first bytes on a stream that this agent opened.
     first_max: Duration,
     metrics: Arc<Metrics>,
     refusals: Refusals,
@@ -103,19 +104,19 @@ pub(crate) struct Pool {
     census: Arc<Census>,
     closing: CancellationToken,
     peers: BTreeMap<NodeId, Entry>,
-    /// Who could not be reached, and when.
+    /// Unreachable peers, with the time of the failure.
     failed: LruCache<NodeId, Instant>,
-    /// Dials, and when they began.
+    /// Dials in progress, with their start times.
     dials: Keyed<(Peer, Instant), Result<Conn, Failure>>,
     handshakes: Keyed<SocketAddr, io::Result<server::TlsStream<Wire>>>,
-    /// Connections that this agent dialled and uses.
+    /// Connections that this agent dialled and is using.
     lent: Keyed<NodeId, Result<Conn, NetError>>,
     /// Connections that peers dialled.
     serving: Keyed<NodeId, NetError>,
 }
 
 impl Pool {
-    /// A pool without connections that puts the streams of peers into `streams`.
+    /// Creates an empty pool that sends incoming streams to `streams`.
     pub(crate) fn new(
         (listener, listen): (TcpListener, SocketAddr),
         (server, tls): (rustls::ServerConfig, Arc<Tls>),
@@ -146,7 +147,8 @@ impl Pool {
         }
     }
 
-    /// Serves `requests` until the transport closes, or until nobody is left to ask. Then all connections are cut.
+    /// Serves `requests` until the transport closes or all senders are dropped. Then closes all
+    /// connections.
     pub(crate) async fn run(mut self, mut requests: mpsc::Receiver<OpenRequest>) {
         let mut sweep = tokio::time::interval(self.timing.unused / UNUSED_PART / SWEEPS);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -172,11 +174,11 @@ impl Pool {
                 .set(i64::try_from(self.connections()).unwrap_or(i64::MAX));
         }
         drop(requests);
-        // Also where it ends for want of somebody to ask.
+        // The loop may also have ended because all senders were dropped.
         self.closing.cancel();
         self.dials.shutdown().await;
         self.handshakes.shutdown().await;
-        // The token ends them.
+        // The cancelled token ends these tasks.
         self.lent.drain().await;
         self.serving.drain().await;
         self.census.clear_tcp();
@@ -193,7 +195,7 @@ impl Pool {
             .is_some_and(|since| now.duration_since(*since) < FAILED_FOR);
         let Some(reply) = reply else {
             if !failed && self.dialled_to(peer.id) == 0 {
-                // Why not, whoever wants a stream is told.
+                // A later request for a stream reports any failure.
                 let _ = self.dial(peer, now);
             }
             return;
@@ -202,11 +204,11 @@ impl Pool {
             return;
         }
         if failed {
-            // A caller that is gone drops what it gets.
+            // The caller may be gone.
             let _ = reply.send(Err(Failure::Remembered));
             return;
         }
-        // Nobody waits anew for what others have waited for in vain.
+        // Do not wait for a dial that has already timed out for other callers.
         let is_slow = |(other, since): &(Peer, Instant)| {
             other.id == peer.id && now.duration_since(*since) >= PATIENCE
         };
@@ -222,7 +224,7 @@ impl Pool {
             }
         }
         entry.waiting.retain(|reply| !reply.is_closed());
-        // One that is being dialled, and that nobody waits for, is for this caller.
+        // A dial in progress that has no waiting caller serves this one.
         let dialled = if entry.waiting.len() < dialling {
             Ok(())
         } else if entry.waiting.len() < WAITING_MAX {
@@ -280,7 +282,7 @@ impl Pool {
         }
         let dialling = self.dialling(peer.id);
         if let Some(entry) = self.peers.get_mut(&peer.id) {
-            // Further dials may end better than this one; each of them is for one caller.
+            // The remaining dials may still succeed, and each serves one caller.
             for reply in entry
                 .waiting
                 .drain(..entry.waiting.len().saturating_sub(dialling))
@@ -304,7 +306,7 @@ impl Pool {
         self.forget_if_gone(peer);
     }
 
-    /// Gives a connection to whoever waits for one, or keeps it.
+    /// Hands a connection to a waiting caller, or keeps it as idle.
     fn put(&mut self, peer: NodeId, conn: Conn) {
         self.census.prove(peer);
         let entry = self.peers.entry(peer).or_default();
@@ -322,7 +324,7 @@ impl Pool {
             peer,
             tasks::over(lent, self.timing, self.first_max, self.closing.clone()),
         );
-        // A caller that is gone drops the stream, which brings the connection back.
+        // If the caller is gone, dropping the stream returns the connection.
         let _ = reply.send(Ok(Stream::tcp(send, receive)));
     }
 
@@ -331,7 +333,7 @@ impl Pool {
     fn knock(&mut self, stream: TcpStream, remote: SocketAddr) {
         let remote = canonical(remote);
         let of_address = self.handshakes.count(|other| other.ip() == remote.ip());
-        // Dropped, the connection is closed. A member uses QUIC meanwhile.
+        // Dropping the stream closes the connection. A member then falls back to QUIC.
         if self.handshakes.len() < HANDSHAKES_MAX && of_address < HANDSHAKES_PER_ADDRESS_MAX {
             self.handshakes.spawn(
                 remote,
@@ -369,7 +371,8 @@ impl Pool {
             conn.say(Kind::Full);
             return self.forget_if_gone(peer);
         }
-        // The side that dialled closes an unused connection first: it knows whether it is about to use it.
+        // The dialling side closes an idle connection first, because it knows whether it is about
+        // to use it.
         let unused_max = self.timing.unused / UNUSED_PART * 5 / 4;
         let (streams, closing) = (self.streams.clone(), self.closing.clone());
         self.serving.spawn(
@@ -386,24 +389,24 @@ impl Pool {
         );
     }
 
-    // === All of them ===
+    // === All connections ===
 
     fn connections(&self) -> usize {
         self.lent.len() + self.serving.len() + self.dials.len() + self.idle().count()
     }
 
-    /// Dials to one peer.
+    /// Counts the dials in progress to one peer.
     fn dialling(&self, peer: NodeId) -> usize {
         self.dials.count(|(other, _)| other.id == peer)
     }
 
-    /// Connections with one peer that this agent has dialled, or is dialling.
+    /// Counts the connections that this agent has dialled or is dialling to one peer.
     fn dialled_to(&self, peer: NodeId) -> usize {
         let idle = self.peers.get(&peer).map_or(0, |entry| entry.idle.len());
         idle + self.dialling(peer) + self.lent.count(|other| *other == peer)
     }
 
-    /// Unused connections, with their peers and since when they are unused.
+    /// Returns the peer and idle start time of each idle connection.
     fn idle(&self) -> impl Iterator<Item = (NodeId, Instant)> {
         self.peers
             .iter()
@@ -414,7 +417,7 @@ impl Pool {
         self.connections() >= CONNECTIONS_MAX
     }
 
-    /// Closes the connection that was unused for longest; false if all are in use.
+    /// Closes the connection that has been idle longest. Returns `false` if all are in use.
     fn make_room(&mut self) -> bool {
         let longest = self.idle().min_by_key(|(_, since)| *since);
         let Some(entry) = longest.and_then(|(peer, _)| self.peers.get_mut(&peer)) else {
@@ -435,7 +438,7 @@ impl Pool {
         peers.into_iter().for_each(|peer| self.forget_if_gone(peer));
     }
 
-    /// Forgets a peer that there is no connection with. What is counted of it is not taken away while there is one.
+    /// Removes a peer that has no connection. Its read counter is kept as long as it has one.
     fn forget_if_gone(&mut self, peer: NodeId) {
         let waiting = self
             .peers
@@ -448,7 +451,7 @@ impl Pool {
     }
 }
 
-/// The next connection that somebody opens.
+/// Accepts the next connection.
 async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match listener.accept().await {

@@ -1,4 +1,5 @@
-//! What the pool waits for in tasks of its own: handshakes in both directions, and connections that are in use.
+//! The pool's background tasks: handshakes in both directions, and supervision of connections in
+//! use.
 
 use std::future::poll_fn;
 use std::io;
@@ -24,14 +25,16 @@ use crate::quic::Timing;
 use crate::tls::{ALPN, Tls};
 use crate::{Incoming, Peer};
 
-/// Name that TLS asks for. Not sent, and not looked at: a peer is its key.
+/// The server name that TLS requires. It is neither sent nor checked, because a peer is identified
+/// by its key.
 const SERVER_NAME: &str = "darter";
-/// How often it is looked whether the peer is silent, in parts of the time that it may be.
+/// Checks for a silent peer per timeout.
 const LOOKS: u32 = 3;
-/// How long the end of a stream may take at the other side before its connection is closed instead of used again.
+/// How long the peer may take to end a stream. After that, the connection is closed instead of
+/// reused.
 const OVER_MAX: Duration = Duration::from_secs(1);
 
-/// Dials `peer`, and waits until it has let this agent in.
+/// Dials `peer`, and waits until it has accepted this agent.
 pub(super) async fn dial(
     listen: SocketAddr,
     peer: Peer,
@@ -58,11 +61,11 @@ pub(super) async fn dial(
             return Err(Failure::Broken);
         }
         if tls.bearer(session.peer_certificates().unwrap_or_default()) != Ok(peer.id) {
-            // The verifier has seen to it already; this says it once more where the name is taken into use.
+            // The verifier has already checked this. Check again where the identity is relied on.
             return Err(Failure::Refused(NetError::Protocol));
         }
         let mut conn = Conn::new(stream.into(), heard);
-        // This side of the handshake is over before the other has seen the certificate.
+        // This side's handshake completes before the peer has checked the certificate.
         match poll_fn(|cx| conn.poll_chunk(cx)).await {
             Ok(_) => Ok(conn),
             Err(NetError::Full) => Err(Failure::Full),
@@ -96,7 +99,7 @@ pub(super) async fn shake(
     let shaking = async {
         super::set_up(&stream, &timing)?;
         let stream = acceptor.accept(Wire::new(stream)).await?;
-        // TLS lets in who names no protocol at all; this version wants its own.
+        // TLS accepts a client that offers no ALPN protocol, but this version requires its own.
         if stream.get_ref().1.alpn_protocol() != Some(ALPN) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -108,8 +111,9 @@ pub(super) async fn shake(
     timeout(timing.connect, shaking).await?
 }
 
-/// Passes on the streams that the peer opens on an accepted connection, one after the other, until it ends, has been
-/// unused for too long, or the transport closes; says why it did. While the queue is full the stream waits here.
+/// Forwards the streams that the peer opens on an accepted connection, one at a time. Returns the
+/// reason when the connection ends, stays idle too long, or the transport closes. While the queue
+/// is full, the stream waits here.
 pub(super) async fn serve(
     mut conn: Conn,
     peer: NodeId,
@@ -143,15 +147,16 @@ pub(super) async fn serve(
     }
 }
 
-/// Waits until a stream is dropped and is over at the other side as well; gives the connection for the next one. Meanwhile
-/// shows the peer that this agent lives, and ends the stream if the peer does not, or if nothing at all comes for `first`.
+/// Waits until a stream is dropped and has also ended at the peer, and returns the connection for
+/// reuse. Meanwhile it sends keep-alives. It aborts the stream if the peer falls silent, or sends
+/// nothing at all within `first`.
 pub(super) async fn over(
     mut lent: Lent,
     timing: Timing,
     first: Duration,
     closing: CancellationToken,
 ) -> Result<Conn, NetError> {
-    // Nobody has to say anything between two streams.
+    // Silence between two streams does not count.
     lent.with(Conn::begins);
     let every = timing.keep_alive.min(first / LOOKS);
     let mut pulse = tokio::time::interval_at(Instant::now() + every, every);
@@ -170,7 +175,7 @@ pub(super) async fn over(
     match timeout(OVER_MAX, poll_fn(|cx| conn.poll_over(cx))).await {
         Ok(Ok(())) => Ok(conn),
         Ok(Err(error)) => Err(error),
-        // A stream that was given up because nothing came of it.
+        // The stream was dropped because the peer sent nothing.
         Err(_) if conn.silent_for() >= OVER_MAX => Err(NetError::Silent),
         Err(_) => Err(NetError::Abandoned),
     }

@@ -1,7 +1,7 @@
-//! The socket as TLS sees it: reads are served from a buffer that is filled with as much as the kernel has.
+//! The socket beneath TLS. Reads are served from a buffer that takes as much as the kernel has.
 //!
-//! The TLS library asks for 4 KiB at a time. The buffer begins small, grows while reads fill it, and is given back when a
-//! stream is over: an unused connection costs kilobytes.
+//! The TLS library reads 4 KiB at a time. The buffer starts small, grows while reads fill it, and
+//! is freed when a stream ends. An idle connection therefore costs only kilobytes.
 
 use std::io;
 use std::pin::Pin;
@@ -18,7 +18,7 @@ use super::{READ_AHEAD_BYTES_MAX, READ_AHEAD_BYTES_MIN};
 pub(super) struct Wire {
     stream: TcpStream,
     ahead: BytesMut,
-    /// How much is asked for at a time.
+    /// The size of the next read.
     want: usize,
 }
 
@@ -35,7 +35,7 @@ impl Wire {
         &self.stream
     }
 
-    /// Gives back what was taken for a piece.
+    /// Frees the memory that was used for a piece.
     pub(super) fn shrink(&mut self) {
         self.want = READ_AHEAD_BYTES_MIN;
         if self.ahead.is_empty() {
