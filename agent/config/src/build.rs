@@ -1,6 +1,7 @@
-//! From a tree to a [`Config`]: every key read by its parser, then everything related to everything else.
+//! Builds a [`Config`] from a tree: parses each key, then checks the values against each other.
 //!
-//! A key that is wrong leaves a problem with the reader; the configuration is put together only when there is none.
+//! Each invalid key records a problem in the reader. A configuration is only built if there are
+//! none.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,28 +25,30 @@ use super::types::{
 };
 use super::{Config, DRAIN, coverage, host, quantity, sources};
 
-/// An agent that is told to stop does so within the hour.
+/// The longest allowed `drain`.
 const DRAIN_MAX: Duration = Duration::from_secs(3600);
 
-/// The least a cache may hold: one piece of the largest size, so that something can be given to others at all.
+/// The smallest cache: one piece of the largest size, so that the node can serve peers at all.
 const CACHE_BYTES_MIN: u64 = darter_tracker::PieceSize::MAX_BYTES as u64;
 
-/// How long a node keeps a blob that nobody asks for, unless it is told. Dragonfly v1 forgot after 5 minutes, which is
-/// before the slow half of a rollout asks.
+/// The default `cache.idle` of a node. Dragonfly v1 evicted after 5 minutes, before the slow half
+/// of a rollout had pulled.
 const IDLE_NODE: Duration = Duration::from_secs(3600);
 
-/// The same of a seed, which is there to have what others have forgotten: what was rolled out in the morning is rolled
-/// back, or on, within a day. `cache.max_size` bounds it all the same.
+/// The default `cache.idle` of a seed, which keeps blobs that other nodes have evicted. A morning's
+/// rollout is rolled back or extended within a day. `cache.max_size` still applies.
 const IDLE_SEED: Duration = Duration::from_secs(24 * 3600);
 
-/// The lowest rate limit: at less a large piece would take so long that its pull is given up.
+/// The lowest rate limit. Below it, a large piece would time out and fail its pull.
 const RATE_MIN: u64 = 256 << 10;
 
-/// What is told of rules that leave nothing to the swarm.
-const ALL_DIRECT: &str = "every one of the rules is direct, and what none of them matches is so as well: blobs that are asked for as of \
-                          a proxy come past the swarm. `- {regex: /blobs/sha256}` at their end sends it the rest";
+/// The warning for rules that send nothing to the swarm.
+const ALL_DIRECT: &str =
+    "every one of the rules is direct, as is any URL that matches none, so blobs requested through \
+     the proxy bypass the swarm. Append `- {regex: /blobs/sha256}` to send the remaining blobs to \
+     the swarm";
 
-/// The configuration that the reader's tree says; `None` if there are problems.
+/// Builds the configuration from the reader's tree, or returns `None` if there are problems.
 pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
     let mut warnings = Vec::new();
     reader.sections();
@@ -85,7 +88,8 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
     let discovery = sources::discovery(reader, listeners.gossip);
     if peers && sources::name_nobody(&discovery) {
         warnings.push(
-            "discovery names nobody: this agent stays alone until another one names it".to_owned(),
+            "discovery names nobody: this agent stays alone until another agent contacts \
+             it".to_owned(),
         );
     }
     let cache = cache(reader, node.as_ref().map_or(Role::Node, |node| node.role));
@@ -232,10 +236,10 @@ fn node(reader: &mut Reader<'_>, listeners: &Listeners, peers: bool) -> Option<T
     })
 }
 
-/// The certificate and the key that a mapping names: two files, or none of both.
+/// Loads the certificate and key that a mapping names. It must name both or neither.
 fn identity(reader: &mut Reader<'_>, map: &Node, path: &str) -> Option<Arc<Identity>> {
     const MISSING: &str = "a certificate and its key belong together";
-    // The one that is there is where the other is missing.
+    // Report the missing one at the position of the other.
     let place = &map.given("cert").or(map.given("key"))?.place;
     let cert = reader.required(map, place, path, "cert", MISSING, scalar::file);
     let key = reader.required(map, place, path, "key", MISSING, scalar::file);
@@ -266,7 +270,7 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
             "less than {} MiB, the largest piece",
             CACHE_BYTES_MIN >> 20
         )),
-        Space::Percent(0) => Err("a cache of nothing can hold no piece".to_owned()),
+        Space::Percent(0) => Err("a cache of 0% cannot hold any piece".to_owned()),
         size => Ok(size),
     });
     let min_free = reader.value("cache.min_free", |text| match scalar::space(text)? {
@@ -275,12 +279,12 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
     });
     let idle = reader.nullable("cache.idle", |text| match quantity::duration(text)? {
         Duration::ZERO => {
-            Err("must be longer than nothing, or every blob would be forgotten at once".to_owned())
+            Err("must be greater than zero, or every blob would be evicted at once".to_owned())
         }
         idle => Ok(idle),
     });
     let scrub = reader.nullable("cache.scrub", |text| match quantity::duration(text)? {
-        Duration::ZERO => Err("must be longer than nothing; null is never".to_owned()),
+        Duration::ZERO => Err("must be greater than zero; null is never".to_owned()),
         scrub => Ok(scrub),
     });
     let runtime_blobs = reader.nullable("cache.runtime_blobs", scalar::absolute);
@@ -289,7 +293,7 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
         .find(|dir| !reader.offline && dir.join("blobs").is_dir())
     {
         let message = format!(
-            "{} has the blobs in a directory of its own: add /blobs",
+            "{} keeps the blobs in a subdirectory: append /blobs",
             dir.display()
         );
         reader.problem("cache.runtime_blobs", message);
@@ -298,7 +302,7 @@ fn cache(reader: &mut Reader<'_>, role: Role) -> Option<Cache> {
     if runtime_socket.is_some() && !reader.given("cache.runtime_blobs") {
         reader.problem(
             "cache.runtime_socket",
-            "needs cache.runtime_blobs, where the blobs of the listed images are",
+            "requires cache.runtime_blobs, which holds the blobs of the listed images",
         );
     }
     let by_role = match role {
@@ -321,7 +325,7 @@ fn limits(reader: &mut Reader<'_>) -> Option<Limits> {
     let mut limit = |path| {
         reader.value(path, |text| match scalar::rate(text)? {
             1..RATE_MIN => {
-                Err("less than 256K, at which pulls would be given up; 0 is no limit".to_owned())
+                Err("less than 256K, which would make pulls time out; 0 means no limit".to_owned())
             }
             rate => Ok(rate),
         })
@@ -339,7 +343,7 @@ fn limits(reader: &mut Reader<'_>) -> Option<Limits> {
 }
 
 fn mirror_listener(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<MirrorListener> {
-    const MISSING: &str = "a mirror has a port of its own, and one registry behind it";
+    const MISSING: &str = "each mirror needs its own port and one registry";
     let map = reader.map(node, path, &["listen", "remote"])?;
     let listen = reader.required(map, &node.place, path, "listen", MISSING, scalar::listen);
     let remote = reader.required(
@@ -357,7 +361,7 @@ fn mirror_listener(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<M
 }
 
 fn rule(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Rule> {
-    const MISSING: &str = "the expression that a URL is searched for";
+    const MISSING: &str = "the regular expression to match URLs against";
     let map = reader.map(
         node,
         path,
@@ -387,7 +391,7 @@ fn hijack(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Hijack {
     if !hosts.is_empty() && !reader.given("hijack.cert") && !reader.given("hijack.key") {
         reader.problem(
             HOSTS,
-            "hosts are named, but neither hijack.cert nor hijack.key (darter gen-ca makes both)",
+            "hosts are named, but neither hijack.cert nor hijack.key (darter gen-ca creates both)",
         );
     }
     let identity = reader
@@ -411,7 +415,7 @@ fn registries(reader: &mut Reader<'_>) -> BTreeMap<HostPort, Registry> {
         if let Err(error) = &host {
             reader.problem_at(&entry.place, path.as_str(), *error);
         }
-        // Read even under a wrong name, so that all problems are found.
+        // Read the entry even if its name is invalid, to find all problems.
         let registry = registry(reader, &entry.node, &path);
         if let (Ok(host), Some(registry)) = (host, registry)
             && registries.insert(host.clone(), registry).is_some()
@@ -450,7 +454,7 @@ fn registry(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Registry
             map,
             path,
             "ca_file",
-            "of no use with insecure_http: true, which speaks no TLS",
+            "has no effect with insecure_http: true, which disables TLS",
         );
     }
     let mut authorities = Vec::new();
@@ -484,7 +488,7 @@ fn registry(reader: &mut Reader<'_>, node: &Node, path: &str) -> Option<Registry
     })
 }
 
-/// A scalar of a type that parses itself.
+/// Parses a scalar with `FromStr`.
 pub(super) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Parsed<T> {
     text.parse().map_err(|error| format!("'{text}': {error}"))
 }

@@ -1,4 +1,4 @@
-//! Whether values fit each other and this host: what no single key can tell.
+//! Checks that values are consistent with each other and with this host.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -10,22 +10,22 @@ use super::{host, scalar};
 
 const ADVERTISE: &str = "node.advertise";
 
-/// Where the agent listens; `None` where that is wrong already.
+/// The agent's listen addresses; `None` for an invalid one.
 #[derive(Clone)]
 pub(super) struct Listeners {
     pub(super) proxy: Option<SocketAddr>,
     pub(super) peer: Option<SocketAddr>,
     pub(super) gossip: Option<SocketAddr>,
     pub(super) admin: Option<SocketAddr>,
-    /// Further mirrors.
+    /// The additional mirror ports.
     pub(super) mirrors: Vec<SocketAddr>,
     pub(super) endpoints: Option<SocketAddr>,
 }
 
-/// A socket that the agent opens: the key it comes from, whether it is TCP or UDP, where.
+/// A socket that the agent opens: its key, protocol and address.
 pub(super) type Opened = (&'static str, Protocol, SocketAddr);
 
-/// What a port is a port of.
+/// A transport protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
     Tcp,
@@ -33,7 +33,7 @@ pub(super) enum Protocol {
 }
 
 impl Listeners {
-    /// All sockets that are opened for these addresses. Peers are reached over both protocols.
+    /// Returns all sockets that these addresses need. The peer port uses both protocols.
     pub(super) fn opened(&self) -> Vec<Opened> {
         use Protocol::{Tcp, Udp};
         let all = [
@@ -60,7 +60,8 @@ impl Listeners {
     }
 }
 
-/// Where a port for members listens. Where nothing is said and peers reach this host over IPv6 alone, that takes the place of IPv4.
+/// Reads a listen address for members. The default switches to IPv6 if peers reach this host only
+/// that way.
 pub(super) fn for_members(reader: &mut Reader<'_>, key: &'static str) -> Option<SocketAddr> {
     let listen = reader.value(key, scalar::listen)?;
     let v6 = match reader.node(ADVERTISE).map(|node| &node.value) {
@@ -76,12 +77,13 @@ pub(super) fn for_members(reader: &mut Reader<'_>, key: &'static str) -> Option<
     })
 }
 
-/// Whether this host reaches other networks over IPv6 alone. It may have IPv4 for its own containers.
+/// Returns whether this host reaches other networks only over IPv6. It may still have IPv4 for its
+/// containers.
 fn has_v6_alone() -> bool {
     route::leads_out() == [false, true]
 }
 
-/// Listeners are on this host's addresses and none takes another's port.
+/// Checks that the listeners use this host's addresses and do not conflict.
 pub(super) fn listeners(reader: &mut Reader<'_>, listeners: &Listeners) {
     let opened = listeners.opened();
     for (at, (key, protocol, listen)) in opened.iter().enumerate() {
@@ -106,21 +108,22 @@ pub(super) fn listeners(reader: &mut Reader<'_>, listeners: &Listeners) {
     }
 }
 
-/// Whether an address is one of the machine that the configuration is for. Every machine has loopback.
+/// Returns whether an address belongs to the target machine. Loopback always does.
 fn is_own(reader: &mut Reader<'_>, ip: IpAddr) -> bool {
     (reader.offline && ip.is_loopback()) || reader.skips(ip) || host::has(ip)
 }
 
-/// Whether two sockets of the same protocol get in each other's way. Port 0 is whatever is free.
+/// Returns whether two sockets of the same protocol conflict. Port 0 never does.
 fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     let covers = |any: SocketAddr, other: SocketAddr| {
-        // The IPv6 wildcard takes IPv4 as well.
+        // The IPv6 wildcard covers IPv4 too.
         any.ip().is_unspecified() && (any.is_ipv6() || other.is_ipv4())
     };
     a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || covers(a, b) || covers(b, a))
 }
 
-/// The address that peers are told: the one that is given, or else found. `peers` is whether there will be any.
+/// Returns the address to advertise, configured or detected. `peers` is false for a proxy-only
+/// agent.
 pub(super) fn advertise(
     reader: &mut Reader<'_>,
     listeners: &Listeners,
@@ -130,7 +133,7 @@ pub(super) fn advertise(
         return default_advertise(reader, listeners, peers);
     }
     let ip = reader.value(ADVERTISE, |text| match scalar::ip(text)? {
-        // A common mistake: a member that is told 0.0.0.0 connects to itself.
+        // A common mistake: a member that dials 0.0.0.0 connects to itself.
         ip if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST => {
             Err(format!("{ip} is an address that nobody can be reached at"))
         }
@@ -165,7 +168,8 @@ pub(super) fn advertise(
     Some(ip)
 }
 
-/// Whether nothing in the configuration says at which address peers reach this host, and any that it has would do.
+/// Returns whether the advertised address is unconstrained, so that any address of this host would
+/// work.
 pub(super) fn finds_address(reader: &Reader<'_>, listeners: &Listeners) -> bool {
     let anywhere = |listen: Option<SocketAddr>| {
         listen
@@ -176,7 +180,7 @@ pub(super) fn finds_address(reader: &Reader<'_>, listeners: &Listeners) -> bool 
         && anywhere(listeners.peer).is_some_and(|ip| anywhere(listeners.gossip) == Some(ip))
 }
 
-/// The address that the listeners name, or else the one that this host is known by elsewhere.
+/// Returns the listeners' address, or else this host's outward-facing address.
 fn default_advertise(
     reader: &mut Reader<'_>,
     listeners: &Listeners,
@@ -202,17 +206,17 @@ fn default_advertise(
         }
     });
     if !peers || (reader.offline && ip.is_none()) {
-        // Nobody is told, so anything will do.
+        // The address is never advertised, so any value works.
         return Some(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
     }
     if ip.is_none() && has_v6_alone() {
-        // One of them was given, and the other one may go without.
+        // At least one was set explicitly; the other may have its default.
         for (key, listen) in reached.into_iter().filter(|(_, listen)| listen.is_ipv4()) {
             let port = listen.port();
             reader.problem(
                 key,
                 format!(
-                    "{listen} is IPv4, and this host has IPv6 alone; \"[::]:{port}\" takes both"
+                    "{listen} is IPv4, but this host only has IPv6; \"[::]:{port}\" accepts both"
                 ),
             );
         }
@@ -221,14 +225,14 @@ fn default_advertise(
     let Some(ip) = ip else {
         reader.problem(
             ADVERTISE,
-            "this host has no address that others could reach; name one",
+            "this host has no address that peers could reach; set one explicitly",
         );
         return None;
     };
     if ip.is_loopback() && !listeners.all_loopback()? {
         reader.problem(
             "peer.listen",
-            "loopback, so that no peer can reach it, while other listeners are not",
+            "is loopback, so no peer can reach it, but other listeners are not",
         );
     } else if let Some((key, listen)) = reached
         .into_iter()
@@ -236,13 +240,14 @@ fn default_advertise(
     {
         reader.problem(
             key,
-            format!("{listen} is not reached at {ip}, the address that peers would be told"),
+            format!(
+                "{listen} is not reachable at {ip}, the address that would be advertised to peers"),
         );
     }
     Some(ip)
 }
 
-/// Whether packets to `ip` arrive at a socket bound to `listen`.
+/// Returns whether packets to `ip` arrive at a socket bound to `listen`.
 fn reaches(ip: IpAddr, listen: SocketAddr) -> bool {
     if listen.ip().is_unspecified() {
         ip.is_ipv4() || listen.is_ipv6()

@@ -1,6 +1,7 @@
-//! Whether clients will believe the certificates of hijacked hosts: what is likely to have been forgotten.
+//! Checks whether clients will accept the certificates for hijacked hosts.
 //!
-//! Warnings only. A proxy that does not start is a failed pull everywhere, an expired CA only for hijacked hosts.
+//! These are only warnings. A proxy that does not start fails every pull, while an expired CA only
+//! affects hijacked hosts.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::types::Identity;
 
-/// What clients will not like about an identity that is to stand for `hosts`.
+/// Returns the reasons for which clients would reject `identity` for `hosts`.
 pub(super) fn warnings(identity: &Identity, hosts: &[HostPattern]) -> Vec<String> {
     let file = identity.cert_file.display();
     let Some(first) = identity.chain.first() else {
@@ -38,7 +39,7 @@ pub(super) fn warnings(identity: &Identity, hosts: &[HostPattern]) -> Vec<String
     }
     for host in hosts {
         let name = &host.host.host;
-        // A pattern stands for names with one label more.
+        // Test a wildcard with one extra label.
         let name = if host.below {
             format!("any.{name}")
         } else {
@@ -51,14 +52,15 @@ pub(super) fn warnings(identity: &Identity, hosts: &[HostPattern]) -> Vec<String
         };
         if believed.is_err() {
             warnings.push(format!(
-                "hijack.hosts: {host} is not among the names that {file} is good for; clients will refuse it"
+                "hijack.hosts: {host} is not among the names that {file} covers; clients will \
+                 refuse it"
             ));
         }
     }
     warnings
 }
 
-/// Whether a certificate is one for a name.
+/// Checks that a certificate is valid for a name.
 fn names(certificate: &CertificateDer<'_>, name: String) -> Result<(), Box<dyn Error>> {
     Ok(verify_server_name(
         &ParsedCertificate::try_from(certificate)?,
@@ -66,7 +68,7 @@ fn names(certificate: &CertificateDer<'_>, name: String) -> Result<(), Box<dyn E
     )?)
 }
 
-/// Whether clients that trust a CA believe what it signs for a name.
+/// Checks that a client that trusts the CA accepts a leaf that it signs for a name.
 fn signs(
     identity: &Identity,
     ca: &CertificateDer<'static>,

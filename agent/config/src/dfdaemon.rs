@@ -1,10 +1,11 @@
-//! Turns Dragonfly v1's `dfdaemon.yml` into a configuration of ours, and says what could not come along.
+//! Converts Dragonfly v1's `dfdaemon.yml` to a darter configuration and reports unsupported
+//! settings.
 //!
-//! What does not fit v1's own format, or what a check of the result finds, is a problem of the file, at its place there.
-//! What v1 had and this agent has not is a note: the rest is imported all the same. Nothing here judges values by itself:
-//! the result goes through the same checks as every configuration, so an import that succeeds is one that is accepted.
+//! A violation of v1's format or an invalid result is a problem, reported at its position in the
+//! original file. An unsupported setting is only a note, and the rest is still imported. The result
+//! goes through the regular checks, so a successful import is always a valid configuration.
 //!
-//! `keys` has the keys that have no counterpart and tells files of somebody else, `flags` reads `dfget_flags`.
+//! `keys` lists the unsupported keys and detects other file formats. `flags` reads `dfget_flags`.
 
 mod flags;
 mod keys;
@@ -22,39 +23,39 @@ use super::read::{Reader, join};
 use super::tree::{self, Entry, Node, Value};
 use super::{defaults, scalar, text_of};
 
-/// The first lines of what is written.
-const HEAD: &str = "# Imported from a dfdaemon.yml of Dragonfly v1. `darter config default` prints all keys with their reasons.\n\
-                    # What makes it a member of a swarm has to be added; v1 has no counterpart of it:\n\
-                    # secret_file: /etc/darter/secret\n\
-                    # discovery: [{static: {addresses: [\"10.77.0.1:8002\"]}}]\n";
+/// The header of the output.
+const HEAD: &str =
+    "# Imported from a dfdaemon.yml of Dragonfly v1. `darter config default` prints all keys with \
+     their reasons.\n# To join a swarm, add these keys, which v1 did not have:\n# secret_file: \
+     /etc/darter/secret\n# discovery: [{static: {addresses: [\"10.77.0.1:8002\"]}}]\n";
 
-/// Why an import without them is a proxy only. v1 had no counterpart: whoever reached a supernode was let in.
+/// The note that an imported agent is proxy-only. In v1, any client that reached a supernode could
+/// join.
 const NO_PEERS: &str =
-    "v1 has no counterpart of secret_file and discovery: add both, or this agent has no peers";
+    "v1 has no equivalent of secret_file and discovery: add both, or this agent has no peers";
 
-/// What came out of a `dfdaemon.yml`.
+/// The result of importing a `dfdaemon.yml`.
 #[derive(Clone, Debug)]
 pub struct Imported {
     /// The configuration; `darter config check` accepts it.
     pub yaml: String,
-    /// What it does not say any more, or says differently, and why. Never empty.
+    /// The settings that were dropped or changed, and why. Never empty.
     pub notes: Problems,
 }
 
 /// Imports a file.
 ///
 /// # Errors
-/// As [`import`], and if it cannot be read.
+/// Fails like [`import`], or if the file cannot be read.
 pub fn load(path: &Path, offline: bool) -> Result<Imported, Problems> {
     import(&path.display().to_string(), &text_of(path)?, offline)
 }
 
-/// Imports a text that is called `file` in messages; `offline` on another machine than the one that it is for, whose files and
-/// addresses are then not looked at.
+/// Imports a text, named `file` in messages. With `offline`, the files and addresses that it refers
+/// to are not checked.
 ///
 /// # Errors
-/// Everything that is wrong with the file, and everything that the agent would not accept of what it says, with lines and
-/// columns. The operator must mend it.
+/// Returns every problem in the file or its result, with lines and columns.
 pub fn import(file: &str, text: &str, offline: bool) -> Result<Imported, Problems> {
     let root = tree::parse(text).map_err(|problem| Problems::new(file, vec![problem]))?;
     let mut import = Import {
@@ -86,10 +87,10 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<Imported, Problem
                 notes.push(Problem::new(
                     Place::Whole,
                     "",
-                    format!("not looked at: {}", unseen.join(", ")),
+                    format!("not checked: {}", unseen.join(", ")),
                 ));
             }
-            // That there is no secret has just been said.
+            // `NO_PEERS` already covers the missing secret.
             let warnings = config
                 .warnings
                 .into_iter()
@@ -110,7 +111,7 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<Imported, Problem
     }
 }
 
-/// The result as a file, in the order of `darter config default`.
+/// Renders the result in the order of `darter config default`.
 fn yaml(out: &Json) -> Result<String, serde_saphyr::ser::Error> {
     let mut yaml = HEAD.to_owned();
     for key in defaults::top()
@@ -122,10 +123,10 @@ fn yaml(out: &Json) -> Result<String, serde_saphyr::ser::Error> {
     Ok(yaml)
 }
 
-/// Where something of the result came from: v1's key and its place.
+/// Maps each key of the result to its v1 key and position.
 type Sources = BTreeMap<String, (String, Place)>;
 
-/// A problem of the result as one of the file that it came from.
+/// Maps a problem in the result back to the original file.
 fn traced(problem: &Problem, sources: &Sources) -> Problem {
     let nearest = sources
         .iter()
@@ -143,9 +144,9 @@ struct Import<'a> {
     reader: Reader<'a>,
     notes: Vec<Problem>,
     sources: Sources,
-    /// Parameters of URLs that v1 did not look at, for any file.
+    /// The query parameters that v1 ignored for all files.
     filter: Option<String>,
-    /// The configuration that it becomes. What is not set is not there.
+    /// The resulting configuration. Unset keys are absent.
     out: Json,
 }
 
@@ -159,7 +160,8 @@ impl Import<'_> {
             return;
         }
         self.listeners(map);
-        // dfdaemon gave it to dfget as the limit of a task and as that of the host, which held for each direction.
+        // dfdaemon passed this to dfget as both the task limit and the host limit, which applied
+        // per direction.
         self.copy(map, "", "ratelimit", "limits.download");
         self.copy(map, "", "ratelimit", "limits.upload");
         let mut rules = Vec::new();
@@ -178,9 +180,12 @@ impl Import<'_> {
             }
         }
         if rules.is_empty() {
-            // Without rules v1 sent nothing through the swarm, and this agent would send every blob.
+            // Without rules, v1 sent nothing through the swarm, whereas this agent would send every
+            // blob.
             rules.push(json!({"regex": "", "direct": true}));
-            let message = "without proxies v1 passed every proxied request through; a rule that says so was added";
+            let message =
+                "without proxies, v1 passed every proxied request through; an equivalent rule was \
+                 added";
             self.note(&Place::Whole, "proxies", message);
         }
         if let Some(filter) = &self.filter {
@@ -191,7 +196,7 @@ impl Import<'_> {
         self.out["rules"] = rules.into();
     }
 
-    /// What makes up `proxy` and, unless `dfget_flags` says otherwise, `peer`.
+    /// Imports the `proxy` and `peer` sections. `dfget_flags` can override `peer`.
     fn listeners(&mut self, map: &Node) {
         let port = self.field(map, "", "port", "proxy.listen", port);
         let ip = self.field(map, "", "hostIp", "proxy.listen", scalar::ip);
@@ -201,12 +206,13 @@ impl Import<'_> {
             let listen = std::net::SocketAddr::new(ip, port.unwrap_or(65001)).to_string();
             self.set("proxy.listen", &entry.key, &entry.node, listen);
             if !ip.is_loopback() {
-                let message = "kept, and other hosts can use the proxy, for the registries that the configuration names; \
-                               metrics are not on this port any more but on admin.listen";
+                let message =
+                    "kept, so other hosts can use the proxy for the configured registries; metrics \
+                     have moved from this port to admin.listen";
                 self.note(&entry.place, &entry.key, message);
             }
         }
-        // Of one without the other, the one that is there is to be looked at.
+        // If only one of the pair is set, report the problem at that one.
         for key in ["keypem", "certpem"] {
             if let Some(node) = map.at(key).filter(|node| !is_empty(node)) {
                 self.source("proxy.tls", key, node);
@@ -279,13 +285,14 @@ impl Import<'_> {
             };
             let Some(pattern) = host_of(&regex) else {
                 let message = format!(
-                    "left out: '{regex}' does not stand for one host or *.suffix; name hosts in hijack.hosts"
+                    "left out: '{regex}' does not match exactly one host or *.suffix; list the \
+                     hosts in hijack.hosts"
                 );
                 self.note(&node.place, &join(&path, "regx"), message);
                 continue;
             };
             let message = format!(
-                "became {pattern}: hosts are compared as a whole here, not searched for an expression"
+                "became {pattern}: darter compares whole host names instead of matching expressions"
             );
             self.note(&node.place, &join(&path, "regx"), message);
             patterns.push(pattern.to_string());
@@ -306,24 +313,25 @@ impl Import<'_> {
             .is_some_and(|remote| is_default_mirror(remote))
         {
             let message =
-                "left out: docker is served so without it, and given it would hold for all clients";
+                "left out: this is already the default for docker, and setting it would apply it \
+                 to all clients";
             self.note_of(map, PATH, "remote", message);
         } else if let Some(remote) = &remote {
             self.out[PATH]["remote"] = remote.as_str().into();
         }
-        // What is not said is false with both.
+        // The default is false in both formats.
         if self.field(map, PATH, "direct", "", scalar::boolean) == Some(true) {
             self.out[PATH]["direct"] = true.into();
         }
         let host = remote.and_then(|url| url.parse::<http::Uri>().ok());
         let host = host.and_then(|url| url.authority()?.as_str().parse::<HostPort>().ok());
-        // Without a host the check of the result says what is wrong with `remote`.
+        // Without a host, the check of the result reports the problem with `remote`.
         if let Some(host) = host {
             self.trust(map, PATH, &host.into());
         }
     }
 
-    /// `insecure` and `certs` of a host.
+    /// Imports a host's `insecure` and `certs`.
     fn trust(&mut self, map: &Node, path: &str, pattern: &HostPattern) {
         if self.field(map, path, "insecure", "", scalar::boolean) == Some(true) {
             self.note_of(map, path, "insecure", keys::INSECURE);
@@ -349,13 +357,16 @@ impl Import<'_> {
                 self.out["registries"][host]["ca_file"] = file.as_str().into();
             }
             _ => {
-                let message = "left out: registries.HOST.ca_file takes one file; put these into one and name it there";
+                let message =
+                    "left out: registries.HOST.ca_file takes one file; concatenate these and set \
+                     it there";
                 self.note_of(map, path, "certs", message);
             }
         }
     }
 
-    /// A key of the file that becomes `ours`; empty if it becomes nothing that is checked.
+    /// Reads a key of the file. `ours` is the key that it becomes, or empty if the result needs no
+    /// check.
     fn field<T>(
         &mut self,
         map: &Node,
@@ -372,14 +383,14 @@ impl Import<'_> {
         self.reader.scalar(node, &path, parse)
     }
 
-    /// Takes a text over as it is.
+    /// Copies a value unchanged.
     fn copy(&mut self, map: &Node, path: &str, key: &str, ours: &str) {
         if let Some((node, text)) = map.at(key).zip(self.field(map, path, key, ours, text)) {
             self.set(ours, &join(path, key), node, text);
         }
     }
 
-    /// Sets a key of the result, as in `proxy.listen`, to what `key` of the file says.
+    /// Sets a key of the result, such as `proxy.listen`, and records `key` as its source.
     fn set(&mut self, ours: &str, key: &str, node: &Node, value: impl Into<Json>) {
         self.source(ours, key, node);
         *ours
@@ -414,12 +425,12 @@ impl Import<'_> {
     }
 }
 
-/// Whether this is what v1 took unless it was told, and what this agent takes.
+/// Returns whether this is the default mirror, which v1 and this agent share.
 fn is_default_mirror(remote: &str) -> bool {
     remote.trim_end_matches('/') == defaults::of("registry_mirror.remote")
 }
 
-/// v1 writes what is not set as nothing, as an empty text, and as an empty list.
+/// Returns whether a value is unset, which v1 writes as null, an empty string or an empty list.
 fn is_empty(node: &Node) -> bool {
     match &node.value {
         Value::Null => true,
@@ -429,10 +440,10 @@ fn is_empty(node: &Node) -> bool {
     }
 }
 
-/// The hosts that an expression was meant for: a host, or all below one.
+/// Converts a regular expression to the host or wildcard that it was meant to match.
 ///
-/// v1 searched it in `host:port`. What is written is a name as it stands, or one with escaped dots, anchors, the port of
-/// HTTPS that may be there, or anything in front of a suffix.
+/// v1 matched it against `host:port`. Supported forms are a literal name with optional escaped
+/// dots, anchors, an optional port, and a wildcard before a suffix.
 fn host_of(regex: &str) -> Option<HostPattern> {
     let name = regex.strip_prefix('^').unwrap_or(regex);
     let name = name.strip_suffix('$').unwrap_or(name);

@@ -1,6 +1,6 @@
-//! What `dfget` of Dragonfly v1 reads: `dfget.yml`, and the INI file from before it.
+//! The configuration of Dragonfly v1's `dfget`: `dfget.yml` and the older INI file.
 //!
-//! v1 went on without a file that it could not read. So does this, and says what it did not understand.
+//! As in v1, an unreadable file is not fatal. Its problems are reported as notes.
 
 use std::path::{Path, PathBuf};
 
@@ -9,13 +9,13 @@ use super::read::Reader;
 use super::tree::{self, Node};
 use super::{scalar, text_of};
 
-/// Where v1 has its file.
+/// The path of v1's file.
 const YAML: &str = "/etc/dragonfly/dfget.yml";
 
-/// The file from before 0.3. It names supernodes and nothing else.
+/// The file from before 0.3, which only lists supernodes.
 const INI: &str = "/etc/dragonfly.conf";
 
-/// Keys that there are; those without a counterpart speak of supernodes and of v1's own log.
+/// The known keys. The unsupported ones concern supernodes and v1's own log.
 const KEYS: [&str; 7] = [
     "nodes",
     "localLimit",
@@ -26,21 +26,21 @@ const KEYS: [&str; 7] = [
     "logConfig",
 ];
 
-/// What the file says.
+/// The settings from the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct File {
     /// Bytes per second for one file.
     pub local_limit: Option<u64>,
-    /// Bytes per second that the agent must not be slower than.
+    /// The minimum acceptable rate from the agent, in bytes per second.
     pub min_rate: Option<u64>,
     /// Bytes per second for all calls.
     pub total_limit: Option<u64>,
-    /// What `--home` is.
+    /// The default for `--home`.
     pub work_home: Option<PathBuf>,
 }
 
 impl File {
-    /// The file of this machine, and what is to be said of it.
+    /// Loads this machine's file, and returns it with any notes.
     pub fn load() -> (Self, Vec<String>) {
         Self::read(Path::new(YAML), Path::new(INI))
     }
@@ -64,7 +64,7 @@ impl File {
         }
     }
 
-    /// Reads a text that is called `file` in messages.
+    /// Parses a text, named `file` in messages.
     fn parse(file: &str, text: &str) -> (Self, Vec<String>) {
         let mut said = Self::default();
         let root = match tree::parse(text) {
@@ -88,7 +88,7 @@ impl File {
     }
 }
 
-/// A rate. With v1 zero was the same as nothing.
+/// Reads a rate. As in v1, zero means unset.
 fn rate(reader: &mut Reader<'_>, map: &Node, key: &str) -> Option<u64> {
     reader
         .field(map, "", key, scalar::rate)
@@ -102,8 +102,9 @@ mod tests {
 
     #[test]
     fn v1_s_template_is_understood() {
-        let text = "---\nnodes:\n   - 127.0.0.1=1\n   - 10.10.10.1:8002=2\nlocalLimit: 20M\nminRate: 64KB\n\
-                    totalLimit: 20971520\nclientQueueSize: 6\nworkHome: /srv/dragonfly\n";
+        let text =
+            "---\nnodes:\n   - 127.0.0.1=1\n   - 10.10.10.1:8002=2\nlocalLimit: 20M\nminRate: \
+             64KB\ntotalLimit: 20971520\nclientQueueSize: 6\nworkHome: /srv/dragonfly\n";
         let expected = File {
             local_limit: Some(20 << 20),
             min_rate: Some(64 << 10),

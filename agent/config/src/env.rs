@@ -1,6 +1,6 @@
-//! What the environment says: `DARTER_<SECTION>_<KEY>` overrides a single value of the file.
+//! Environment overrides: `DARTER_<SECTION>_<KEY>` replaces a single value of the file.
 //!
-//! An empty variable counts as not set, as in shells and compose files; `null` is how to say nothing.
+//! An empty variable counts as unset, as in shells and compose files. Use `null` to clear a value.
 
 use regex::Regex;
 
@@ -9,14 +9,14 @@ use super::problems::{Place, Problem};
 use super::read::nearest;
 use super::tree::{Entry, Node, Value};
 
-/// What the variables of this program begin with.
+/// The prefix of darter's variables.
 const PREFIX: &str = "DARTER_";
 
-/// A variable that is read elsewhere: the path of the file itself.
+/// The variable for the file's own path, which the command line reads.
 const ELSEWHERE: &[&str] = &["DARTER_CONFIG"];
 
-/// Lays the variables over the file's tree. Unknown ones are problems: a mistyped override that does nothing is worse
-/// than an agent that does not start.
+/// Applies the variables to the file's tree. An unknown variable is a problem, because a silently
+/// ignored typo is worse than a failed start.
 pub(super) fn overlay(
     root: &mut Node,
     variables: impl Iterator<Item = (String, String)>,
@@ -52,7 +52,8 @@ pub(super) fn overlay(
                 let hint = match nearest(&variable, known) {
                     Some(name) => format!(", did you mean {name}?"),
                     None => {
-                        ": DARTER_SECTION_KEY is, of the keys that darter config default prints"
+                        ": variables are named DARTER_SECTION_KEY, after the keys that darter \
+                         config default prints"
                             .to_owned()
                     }
                 };
@@ -66,8 +67,8 @@ pub(super) fn overlay(
     }
 }
 
-/// What Kubernetes puts into every pod of a namespace with a service called darter or darter-something. Nobody asked
-/// for these, so they must not keep an agent from starting; no key of ours looks like that.
+/// Returns whether Kubernetes injected this variable for a service named darter or
+/// darter-something. Such variables must not prevent a start, and no key looks like them.
 fn is_service_link(variable: &str, value: &str) -> bool {
     const LINK: &str =
         "_(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(ADDR|PORT|PROTO))?)$";
@@ -75,7 +76,7 @@ fn is_service_link(variable: &str, value: &str) -> bool {
         || Regex::new(LINK).is_ok_and(|link| link.is_match(variable))
 }
 
-/// Sets a key to what a variable says. Where a section is no mapping, that is a problem of the file and stays one.
+/// Sets a key from a variable. A section that is not a mapping is left alone and reported later.
 fn set(root: &mut Node, path: &str, variable: &str, value: String) {
     let place = Place::Environment(variable.to_owned());
     let value = if matches!(value.as_str(), "null" | "~") {
@@ -91,7 +92,7 @@ fn set(root: &mut Node, path: &str, variable: &str, value: String) {
     }
 }
 
-/// The value of a key of a mapping, made if it is not there. Nothing counts as an empty mapping.
+/// Returns the value of a mapping's key, inserting it if missing. Null counts as an empty mapping.
 fn child<'a>(node: &'a mut Node, key: &str, place: &Place) -> Option<&'a mut Node> {
     if matches!(node.value, Value::Null) {
         node.value = Value::Map(Vec::new());

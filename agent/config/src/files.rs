@@ -1,6 +1,6 @@
-//! The files that a configuration names: the cluster's secret, certificates, keys. Read once, at the start.
+//! Reads the files that a configuration refers to: secrets, certificates and keys.
 //!
-//! Messages name the file and the line, never what stands there.
+//! Messages name the file and line, but never quote the contents.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -17,23 +17,23 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use super::text;
 use super::types::{Identity, Redacted};
 
-/// Bound on a secret file: more lines than any rotation needs.
+/// The size limit for a secret file, more than any rotation needs.
 const SECRET_FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// The shortest token: nobody guesses as much.
+/// The minimum token length, long enough to resist guessing.
 const TOKEN_BYTES_MIN: usize = 16;
 
-/// Bound on a PEM file: three times what a system's whole CA bundle takes.
+/// The size limit for a PEM file, three times a system's CA bundle.
 const PEM_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Permission bits that let everybody read or write.
+/// The world read and write bits.
 const OTHERS: u32 = 0o006;
 
-/// The permission bit that lets the group write, which it may not do with private keys. It may read: files of a Kubernetes Secret are
-/// root's, and the agent is in their group.
+/// The group write bit, which is forbidden for private keys. Group read is allowed, because the
+/// files of a Kubernetes Secret belong to root and the agent's group.
 const GROUP_WRITES: u32 = 0o020;
 
-/// The secrets of a file, one per line in base64, in its order. All that is wrong with it if anything is.
+/// Reads a file's secrets, one per line in base64, or returns all of its problems.
 pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>> {
     let (bytes, mode) = read(path, SECRET_FILE_BYTES_MAX).map_err(|message| vec![message])?;
     let mut problems: Vec<String> = open_to_others(path, mode, OTHERS).into_iter().collect();
@@ -51,7 +51,8 @@ pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>
     {
         match STANDARD.decode(text.trim()) {
             Ok(secret) if secret.len() < SECRET_BYTES_MIN => problems.push(format!(
-                "line {line} of {} holds {} bytes, a secret has at least {SECRET_BYTES_MIN} (darter secret makes one)",
+                "line {line} of {} holds {} bytes, a secret has at least {SECRET_BYTES_MIN} \
+                 (darter secret prints one)",
                 path.display(),
                 secret.len()
             )),
@@ -61,7 +62,7 @@ pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>
     }
     if secrets.is_empty() && problems.is_empty() {
         problems.push(format!(
-            "{} is empty: it holds no secret (darter secret makes one)",
+            "{} is empty: it holds no secret (darter secret prints one)",
             path.display()
         ));
     }
@@ -72,7 +73,7 @@ pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>
     }
 }
 
-/// The one word of a file, which clients show.
+/// Reads a one-word token from a file.
 pub(super) fn token(path: &Path) -> Result<Redacted<String>, String> {
     let (bytes, mode) = read(path, SECRET_FILE_BYTES_MAX)?;
     if let Some(problem) = open_to_others(path, mode, OTHERS) {
@@ -83,7 +84,7 @@ pub(super) fn token(path: &Path) -> Result<Redacted<String>, String> {
     if token.len() < TOKEN_BYTES_MIN
         || token.contains(|c: char| c.is_whitespace() || c.is_control())
     {
-        let say = "does not hold one word of 16 characters or more (darter secret makes one)";
+        let say = "does not hold one word of 16 characters or more (darter secret prints one)";
         return Err(format!("{} {say}", path.display()));
     }
     Ok(Redacted::new(token.to_owned()))
@@ -102,7 +103,8 @@ pub(super) fn check_credentials(path: &Path, via: &http::Uri) -> Result<(), Stri
         .map_err(|why| format!("{}: {why}", path.display()))
 }
 
-/// The certificates of a PEM file, at least one, each of which can be a trust anchor.
+/// Reads the certificates of a PEM file. There must be at least one, and each must be a valid trust
+/// anchor.
 pub fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates = certificates(path)?;
     for (at, certificate) in (1..).zip(&certificates) {
@@ -117,7 +119,7 @@ pub fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> 
     Ok(certificates)
 }
 
-/// A certificate chain and the key that fits it; or what is wrong, each with the key of the configuration that is to blame.
+/// Reads a certificate chain and its key, or returns each problem with its configuration key.
 pub(super) fn identity(
     cert_file: &Path,
     key_file: &Path,
@@ -138,7 +140,7 @@ pub(super) fn identity(
         vec![match error {
             rustls::Error::InconsistentKeys(_) => (
                 "key",
-                format!("{key} does not fit the certificate in {cert}"),
+                format!("{key} does not match the certificate in {cert}"),
             ),
             rustls::Error::InvalidCertificate(why) => (
                 "cert",
@@ -177,13 +179,13 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     key.map_err(|_| no_pem(path, "private key", &bytes))
 }
 
-/// What is said of a file without a PEM block of some kind.
+/// Returns the message for a file without the wanted PEM block.
 fn no_pem(path: &Path, wanted: &str, bytes: &[u8]) -> String {
     let instead = text::kind(bytes).map_or(String::new(), |kind| format!("; it is {kind}"));
     format!("{} holds no PEM {wanted}{instead}", path.display())
 }
 
-/// Why a file with these permissions cannot hold a secret, where it may not have those of `refused`.
+/// Returns a message if `mode` has any of the `refused` bits.
 fn open_to_others(path: &Path, mode: u32, refused: u32) -> Option<String> {
     let who = match mode & refused {
         open if open & OTHERS != 0 => "read or written by everybody",
@@ -192,14 +194,15 @@ fn open_to_others(path: &Path, mode: u32, refused: u32) -> Option<String> {
     };
     let shown = path.display();
     Some(format!(
-        "{shown} can be {who} (mode {mode:04o}): chmod 0600 {shown}, or defaultMode: 0440 where it is a Kubernetes Secret"
+        "{shown} can be {who} (mode {mode:04o}): chmod 0600 {shown}, or defaultMode: 0440 for a \
+         Kubernetes Secret"
     ))
 }
 
-/// The content of a file of at most `max` bytes, and its permissions.
+/// Reads a file of at most `max` bytes, and its permissions.
 fn read(path: &Path, max: u64) -> Result<(Vec<u8>, u32), String> {
     let failed = |error: io::Error| unreadable(path, &error);
-    // Before it is opened: opening a pipe would wait for somebody to write.
+    // Check before opening, because opening a pipe blocks until there is a writer.
     if !std::fs::metadata(path).map_err(failed)?.is_file() {
         return Err(format!("{} is not a file", path.display()));
     }
@@ -213,7 +216,8 @@ fn read(path: &Path, max: u64) -> Result<(Vec<u8>, u32), String> {
     Ok((bytes, mode))
 }
 
-/// Why a file cannot be read. Who may not read it is named, since a check is often run by somebody else than the agent.
+/// Describes a read error. A permission error names the user, because checks often run as a
+/// different user than the agent.
 pub(super) fn unreadable(path: &Path, error: &io::Error) -> String {
     let who = match error.kind() {
         io::ErrorKind::PermissionDenied => {
@@ -224,7 +228,7 @@ pub(super) fn unreadable(path: &Path, error: &io::Error) -> String {
     format!("{} cannot be read{who}: {error}", path.display())
 }
 
-/// The text of a configuration file of at most `max` bytes.
+/// Reads a configuration file of at most `max` bytes as text.
 pub(super) fn text(path: &Path, max: u64) -> Result<String, String> {
     let (bytes, _) = read(path, max)?;
     text::decode(&bytes)

@@ -1,10 +1,10 @@
-//! What the configuration must know of this host: its name, and which addresses are its own.
+//! This host's name and addresses.
 
 use std::net::{IpAddr, UdpSocket};
 
 pub use darter_common::route::outward;
 
-/// The name of this host.
+/// Returns the host name.
 #[must_use]
 pub fn name() -> String {
     rustix::system::uname()
@@ -13,9 +13,9 @@ pub fn name() -> String {
         .into_owned()
 }
 
-/// Whether a socket can be bound to `ip`, which is whether it is one of this host's.
+/// Returns whether `ip` belongs to this host, by binding a socket to it.
 ///
-/// Always true where `ip_nonlocal_bind` is set.
+/// Always true if `ip_nonlocal_bind` is set.
 #[must_use]
 pub fn has(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()

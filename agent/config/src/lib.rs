@@ -1,11 +1,18 @@
-//! What the operator wants: YAML and environment, read once, checked as a whole, all problems told at once.
+//! The configuration: parses YAML and the environment, validates the whole, and reports all
+//! problems at once.
 //!
-//! Read in this order: [`defaults`] (every key and why), [`types`] (what comes out), then how it gets there: `tree` (YAML
-//! with places), `env` (overrides), `read` (the walk that collects problems), `scalar` and `quantity` (what values
-//! mean), `names` (what this machine is called), `files` and `text` (what they name), `check` and `coverage` (how they fit each other), `build` (all of it),
-//! [`problems`], `show` (the way back). [`dfdaemon`] makes a configuration of what Dragonfly v1 had; `dfget` reads v1's own.
+//! Start with [`defaults`] (every key and its reason) and [`types`] (the result). The other
+//! modules, in reading order:
 //!
-//! Not here: starting anything. Sockets are opened for a moment at most, to see whether they could be.
+//! - `tree` parses YAML with positions, and `env` applies overrides.
+//! - `read` walks the tree and collects [`problems`].
+//! - `scalar` and `quantity` parse values, and `names` lists this machine's names.
+//! - `files` and `text` read referenced files.
+//! - `check` and `coverage` validate values against each other.
+//! - `build` assembles the result, and `show` prints it.
+//! - [`dfdaemon`] imports a Dragonfly v1 configuration, and `dfget` reads that of v1's `dfget`.
+//!
+//! This crate starts nothing. It only opens sockets briefly to test them.
 
 mod build;
 mod check;
@@ -50,21 +57,21 @@ pub use types::{
 
 use check::{Listeners, Protocol};
 
-/// How long clients that are being served may take when the agent is told to stop: the least that `drain` can say, and what is left
-/// of it when the agent takes its leave of the others.
+/// The minimum `drain`. The agent leaves the cluster when this much of the drain remains.
 pub const DRAIN: Duration = Duration::from_secs(4);
 
-/// Bound on the configuration file: a hundred times what the longest list of registries needs.
+/// The size limit for the configuration file, a hundred times the longest list of registries.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Everything that can be configured. Whatever is in here has been checked.
+/// A complete, validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Who this agent is.
+    /// The agent's identity.
     pub node: Node,
-    /// Where the secrets were read; `None`: a proxy only.
+    /// The file with the secrets; `None` for a proxy-only agent.
     pub secret_file: Option<PathBuf>,
-    /// The cluster's secrets, the sending one first; empty exactly if there is no file of them.
+    /// The cluster's secrets, starting with the one used for sending. Empty exactly if there is no
+    /// secret file.
     pub secrets: Vec<Redacted<Vec<u8>>>,
     /// The port for container runtimes.
     pub proxy: Proxy,
@@ -74,69 +81,69 @@ pub struct Config {
     pub gossip: Gossip,
     /// Health, metrics, status.
     pub admin: Admin,
-    /// Where the first members are found.
+    /// The sources of the first members' addresses.
     pub discovery: Vec<Source>,
-    /// What is kept on disk.
+    /// The disk cache.
     pub cache: Cache,
-    /// Rates.
+    /// The rate limits.
     pub limits: Limits,
-    /// Whom origin-form requests are for.
+    /// The registries for origin-form requests.
     pub registry_mirror: RegistryMirror,
-    /// What programs are pointed at by a variable of theirs.
+    /// The endpoints that programs select with an environment variable.
     pub endpoints: Endpoints,
-    /// What to do with which URL, the first match first.
+    /// The routing rules for URLs. The first match wins.
     pub rules: Vec<Rule>,
-    /// Whose TLS is terminated.
+    /// The hosts whose TLS is terminated.
     pub hijack: Hijack,
-    /// How single registries are spoken to.
+    /// The settings of individual registries.
     pub registries: BTreeMap<HostPort, Registry>,
-    /// Which images need no registry, and which are kept.
+    /// The images that are shared without a registry or kept.
     pub repositories: Repositories,
-    /// Who is served while a registry is down.
+    /// The access policy while a registry is down.
     pub when_registry_down: WhenRegistryDown,
-    /// How long a registry's answer for a tag may be used again; zero: every tag is asked for.
+    /// How long a registry's response for a tag may be reused. Zero disables reuse.
     pub tag_ttl: Duration,
-    /// How blobs are cut.
+    /// The rule for piece sizes.
     pub piece_size: PieceSizeRule,
-    /// When bytes may leave for a client.
+    /// The verification required before bytes are sent to a client.
     pub verify: Verify,
-    /// How long clients may take when the agent is told to stop.
+    /// The time that clients get to finish at shutdown.
     pub drain: Duration,
-    /// How much is logged, as [`crate::log_filter`] reads it.
+    /// The log filter, in the syntax of [`crate::log_filter`].
     pub log: Option<String>,
-    /// Where to; `None` is stderr.
+    /// The log file, or `None` for stderr.
     pub log_file: Option<PathBuf>,
-    /// Where traces go; `None` is nowhere.
+    /// The trace collector, if any.
     pub traces: Option<http::Uri>,
-    /// What is allowed but probably not meant, to be logged once.
+    /// Warnings about valid but probably unintended settings, to be logged once.
     pub warnings: Vec<String>,
-    /// Where it all was written.
+    /// The source positions of all values.
     origin: Origin,
 }
 
-/// Where a configuration was written, for problems that show only when it is put to use.
+/// The source of a configuration, for reporting problems that only appear at run time.
 #[derive(Clone, Debug, Default)]
 struct Origin {
     file: String,
     root: tree::Node,
 }
 
-/// What a check without the machine itself has to say of a configuration that it has no objection to. No [`Config`]: nobody
-/// has seen what it names.
+/// The result of a successful offline check. It has no [`Config`], because the referenced files
+/// were not read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offline {
     /// As [`Config::warnings`].
     pub warnings: Vec<String>,
-    /// Files and addresses that were not looked at.
+    /// The files and addresses that were not checked.
     pub unseen: Vec<String>,
 }
 
 impl Config {
-    /// Reads a file, lays the environment over it, and checks all of it, together with the files that it names.
+    /// Reads a file, applies the environment, and validates the result and the files that it refers
+    /// to.
     ///
     /// # Errors
-    /// Everything that is wrong, with line and column or the name of the variable. The operator must mend it; trying
-    /// again does not help.
+    /// Returns every problem, with its line and column or its variable. Retrying does not help.
     pub fn load(
         path: &Path,
         env: impl Iterator<Item = (String, String)>,
@@ -144,7 +151,7 @@ impl Config {
         Self::parse(&path.display().to_string(), &text_of(path)?, env)
     }
 
-    /// The same for a text that is called `file` in messages.
+    /// Like `load`, for a text that is named `file` in messages.
     ///
     /// # Errors
     /// As [`Self::load`].
@@ -156,8 +163,7 @@ impl Config {
         read(file, text, env, false).map(|(config, _)| config)
     }
 
-    /// Checks a file on another machine than the one that it is for: whatever can be told without that machine's files and
-    /// addresses.
+    /// Checks a file for another machine, skipping that machine's files and addresses.
     ///
     /// # Errors
     /// As [`Self::load`].
@@ -172,10 +178,10 @@ impl Config {
         })
     }
 
-    /// The cluster's key ring; `None` without secrets, and then there are no peers.
+    /// Returns the cluster's keys, or `None` without secrets.
     ///
     /// # Errors
-    /// If a secret cannot be used, which has been checked.
+    /// Fails if a secret is invalid, which loading has already ruled out.
     pub fn cluster_keys(&self) -> Result<Option<ClusterKeys>, KeyError> {
         if self.secrets.is_empty() {
             return Ok(None);
@@ -188,13 +194,13 @@ impl Config {
         ClusterKeys::new(&self.node.cluster, &secrets).map(Some)
     }
 
-    /// Whether a key was given, in the file or by the environment, rather than left to its default.
+    /// Returns whether a key was set explicitly, in the file or the environment.
     #[must_use]
     pub fn is_given(&self, key: &str) -> bool {
         self.origin.root.at(key).is_some()
     }
 
-    /// Where a key was given.
+    /// Returns the position at which a key was set.
     fn place(&self, key: &str) -> Place {
         self.origin
             .root
@@ -203,19 +209,19 @@ impl Config {
             .unwrap_or_default()
     }
 
-    /// A problem of a key that shows only in use, at the place where the key was given.
+    /// Creates a run-time problem at the position of a key.
     #[must_use]
     pub fn problem(&self, key: &str, message: impl Into<String>) -> Problem {
         Problem::new(self.place(key), key, message)
     }
 
-    /// Problems of this configuration's file.
+    /// Attributes problems to this configuration's file.
     #[must_use]
     pub fn problems(&self, problems: Vec<Problem>) -> Problems {
         Problems::new(self.origin.file.as_str(), problems)
     }
 
-    /// Where clients are served.
+    /// Returns the addresses that serve clients.
     #[must_use]
     pub fn client_listeners(&self) -> Vec<SocketAddr> {
         let mirrors = self
@@ -229,14 +235,14 @@ impl Config {
             .collect()
     }
 
-    /// Whether all sockets of this configuration could be opened now: all are opened, side by side, and closed again. Those
-    /// for clients that are open already are `passed`.
+    /// Checks that all sockets can be bound now, by opening them together and closing them again.
+    /// `passed` lists the client sockets that are already open.
     ///
-    /// For the start of an agent, so that every address that is taken is told at once; not for checking a file, as an
-    /// agent that runs with it takes them all.
+    /// Use this at startup to report all taken addresses at once. It is unsuitable for checking a
+    /// file, because a running agent holds them all.
     ///
     /// # Errors
-    /// One problem for every key whose address is taken or may not be opened.
+    /// Returns a problem for each address that cannot be bound.
     pub fn try_listeners(&self, passed: &[SocketAddr]) -> Result<(), Problems> {
         let peers = !self.secrets.is_empty();
         let listeners = Listeners {
@@ -275,7 +281,7 @@ impl Config {
     }
 }
 
-/// The text of a file that holds a configuration, ours or somebody else's.
+/// Reads a configuration file of any supported format as text.
 fn text_of(path: &Path) -> Result<String, Problems> {
     files::text(path, FILE_BYTES_MAX).map_err(|message| {
         Problems::new(
@@ -285,8 +291,8 @@ fn text_of(path: &Path) -> Result<String, Problems> {
     })
 }
 
-/// Reads a configuration; `offline` on another machine than its own, and then what it says of files is made up. Gives what was
-/// not looked at as well.
+/// Reads a configuration, and returns it with the items that were not checked. With `offline`,
+/// values that come from referenced files are placeholders.
 fn read(
     file: &str,
     text: &str,
@@ -305,7 +311,8 @@ fn read(
     let unseen = reader.unseen;
     if is_empty {
         config.warnings.push(
-            "the file is empty: whatever the environment does not say has its default".to_owned(),
+            "the file is empty: all keys that the environment does not set have their \
+             defaults".to_owned(),
         );
     }
     config.origin = Origin {

@@ -1,19 +1,20 @@
-//! What the key `log` and `DARTER_LOG` mean: levels for everything, or for single modules, with commas between them.
+//! The syntax of `log` and `DARTER_LOG`: comma-separated levels, global or per module.
 //!
-//! Whatever env_logger and `EnvFilter` take is taken. To them a word that is no level is the name of a module, of which everything
-//! is logged. That may be a slip, so [`modules`] finds such words, and the log tells of them.
+//! Any filter that env_logger and `EnvFilter` accept is valid. They treat a word that is not a
+//! level as a module to log in full. That may be a typo, so [`modules`] finds such words for a
+//! warning.
 
 use tracing_subscriber::EnvFilter;
 
-/// What is logged unless something else is wanted. The libraries' own chatter is only of use to their authors; of the API server's
-/// failures, each of which is an error to kube's client, discovery tells.
+/// The default filter. The libraries' chatter is only useful to their authors. kube's client logs
+/// every API server failure as an error, and discovery already reports those.
 const DEFAULT: &str =
     "info,quinn=warn,quinn_proto=warn,foca=warn,rustls=warn,hyper=warn,kube_client=off";
 
-/// The name that stands for the whole program: modules are meant by how their names begin.
+/// The prefix of all of darter's modules. Filters match modules by prefix.
 const PROGRAM: &str = "darter";
 
-/// What filters call the parts of the agent that are crates of their own, and those.
+/// Maps the component names used in filters to their module paths.
 const PARTS: [(&str, &str); 18] = [
     ("net::dial", "darter_upstream::dial"),
     ("source::registry", "darter_upstream"),
@@ -35,34 +36,36 @@ const PARTS: [(&str, &str); 18] = [
     ("client", "darter_tools::client"),
 ];
 
-/// Why a text is no filter. The operator must change it.
+/// An invalid filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
-    /// A word that is no level after the name of a module.
+    /// A module name is followed by an unknown level.
     #[error(
-        "{word:?} is no level, which are off, error, warn, info, debug and trace; for one module it is as in info,{module}=debug"
+        "{word:?} is not a level; the levels are off, error, warn, info, debug and trace. For one \
+         module, write info,{module}=debug"
     )]
     Level {
-        /// The word.
+        /// The unknown level.
         word: String,
-        /// A name for the example.
+        /// The module name, for the example.
         module: String,
     },
-    /// Something that is neither a level nor a module with one.
+    /// The text is neither a level nor a module with a level.
     #[error(
-        "{word:?} is neither a level, as in debug, nor a module with one, as in darter_agent::pull=debug"
+        "{word:?} is neither a level, as in debug, nor a module with one, as in \
+         darter_agent::pull=debug"
     )]
     Unreadable {
-        /// The text.
+        /// The invalid text.
         word: String,
     },
 }
 
-/// Reads a filter such as `debug`, `warning` or `info,darter_agent::pull=debug`. Nothing is the default, which also holds for
-/// all that a list of modules does not name.
+/// Parses a filter such as `debug`, `warning` or `info,darter_agent::pull=debug`. Without a global
+/// level, the default applies to all unnamed modules.
 ///
 /// # Errors
-/// If a word is no level where one belongs, or nothing that could be read.
+/// Fails on an unknown level or invalid syntax.
 pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
     let words = text
         .split(',')
@@ -79,7 +82,7 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
     })
 }
 
-/// The words of a filter that are taken for modules though they do not look like any of this program.
+/// Returns the words that are treated as modules but do not look like darter's.
 pub fn modules(text: &str) -> impl Iterator<Item = &str> {
     let words = text
         .split(',')
@@ -88,7 +91,7 @@ pub fn modules(text: &str) -> impl Iterator<Item = &str> {
     words.filter(|word| !word.contains(['=', '[']) && !word.contains("::") && level(word).is_none())
 }
 
-/// One part of a filter, with its level as the library spells it.
+/// Normalizes one directive to the library's syntax.
 fn directive(word: &str) -> Result<String, FilterError> {
     if let Some((name, span)) = word.split_once('[') {
         return Ok(format!("{}[{span}", module(name)));
@@ -100,7 +103,7 @@ fn directive(word: &str) -> Result<String, FilterError> {
                 word: said.to_owned(),
                 module: name.to_owned(),
             };
-            // Without a level all of it is meant.
+            // An empty level enables everything.
             let level = if said.trim().is_empty() {
                 "trace"
             } else {
@@ -111,7 +114,8 @@ fn directive(word: &str) -> Result<String, FilterError> {
     }
 }
 
-/// What a module is called by the compiler. `darter_agent` stands for the whole program, and before `::` for each part of the agent.
+/// Returns the real path of a module. `darter_agent` means the whole program, and `darter_agent::`
+/// can prefix any component.
 fn module(name: &str) -> String {
     match name.strip_prefix("darter_agent") {
         Some("") => PROGRAM.to_owned(),
@@ -130,7 +134,7 @@ fn module(name: &str) -> String {
     }
 }
 
-/// A level, whatever its case, also by the names and numbers that other programs have for it.
+/// Parses a level case-insensitively, including the aliases and numbers that other programs use.
 fn level(word: &str) -> Option<&'static str> {
     match word.to_ascii_lowercase().as_str() {
         "off" | "0" => Some("off"),

@@ -1,7 +1,8 @@
-//! The names by which clients of this machine may ask for what is on its loopback.
+//! The host names that local clients may use for this machine.
 //!
-//! A web page can have its own name lead to 127.0.0.1 once a browser has loaded it (DNS rebinding), and then reads what answers there. Its
-//! requests look like any other client's, but for the Host, which is the name of the page. So no name counts that a stranger can give.
+//! A loaded web page can point its own name at 127.0.0.1 (DNS rebinding) and read the responses.
+//! Only the Host header, which carries the page's name, distinguishes its requests. Names that an
+//! attacker can control are therefore rejected.
 
 use std::fs;
 use std::net::IpAddr;
@@ -13,7 +14,7 @@ use http::uri::Authority;
 use super::HostPattern;
 use super::host;
 
-/// Names of this machine that its administrator gave. No DNS server is asked for them.
+/// Names assigned by the administrator, which bypass DNS.
 const HOSTS_FILE: &str = "/etc/hosts";
 
 /// The names of one machine.
@@ -24,7 +25,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// `name` and the one that the machine itself has, and `further` ones.
+    /// Combines `name`, the host name and the `further` names.
     #[must_use]
     pub fn new(name: &str, further: &[HostPattern]) -> Self {
         Self {
@@ -33,8 +34,8 @@ impl Names {
         }
     }
 
-    /// Whether a request names this machine: by an address, or by a name that no stranger can have given it. Without a Host it comes
-    /// from no browser.
+    /// Returns whether a request's Host is an IP address or a trusted name. A request without a
+    /// Host is accepted, because browsers always send one.
     #[must_use]
     pub fn are_in(&self, headers: &HeaderMap) -> bool {
         let Some(host) = headers.get(HOST).filter(|host| !host.is_empty()) else {
@@ -50,7 +51,7 @@ impl Names {
             .to_ascii_lowercase();
         let port = authority.port_u16().unwrap_or(80);
         host.parse::<IpAddr>().is_ok()
-            // All that ends so is loopback, whoever resolves it (RFC 6761, section 6.3).
+            // These names always resolve to loopback (RFC 6761, section 6.3).
             || host == "localhost"
             || host.ends_with(".localhost")
             || self.own.iter().any(|own| own.eq_ignore_ascii_case(&host))
@@ -59,7 +60,7 @@ impl Names {
     }
 }
 
-/// Whether a file like `/etc/hosts` has a name.
+/// Returns whether a hosts file lists a name.
 fn is_listed(hosts: &str, name: &str) -> bool {
     let lines = hosts
         .lines()
@@ -108,7 +109,9 @@ mod tests {
 
     #[test]
     fn names_in_the_file_of_hosts_are_the_administrators() {
-        let hosts = "127.0.0.1 localhost\n127.0.1.1\tnode1.example.org  node1 # rebound.example\n#1.2.3.4 old.example\n";
+        let hosts =
+            "127.0.0.1 localhost\n127.0.1.1\tnode1.example.org  node1 # rebound.example\n#1.2.3.4 \
+             old.example\n";
         for (name, listed) in [
             ("node1.example.org", true),
             ("NODE1", true),

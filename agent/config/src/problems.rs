@@ -1,11 +1,12 @@
-//! What is wrong with a configuration, and where: all of it at once, so that nobody mends a file one error at a time.
+//! Configuration problems with their positions. They are collected so that a file can be fixed in
+//! one pass.
 
 use std::fmt;
 
-/// Where a value was written. Ordered as they are reported.
+/// The position of a value. Problems are reported in this order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// Nowhere: a default, or the file as a whole.
+    /// No position: a default, or the whole file.
     #[default]
     Whole,
     /// In the file.
@@ -19,19 +20,19 @@ pub enum Place {
     Environment(String),
 }
 
-/// One thing that is wrong.
+/// One problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
-    /// Where it was written.
+    /// The position of the value.
     pub place: Place,
-    /// The key it is about, as in `proxy.listen`; empty for the file as a whole.
+    /// The affected key, such as `proxy.listen`. Empty for the whole file.
     pub key: String,
-    /// What is wrong, without the text of any secret.
+    /// The description, which never contains a secret.
     pub message: String,
 }
 
 impl Problem {
-    /// A problem of `key`.
+    /// Creates a problem for `key`.
     #[must_use]
     pub fn new(place: Place, key: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
@@ -42,7 +43,7 @@ impl Problem {
     }
 }
 
-/// All that is wrong with one configuration. The operator's to mend; nothing was started.
+/// All problems of one configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problems {
     file: String,
@@ -50,7 +51,7 @@ pub struct Problems {
 }
 
 impl Problems {
-    /// The problems of `file`, in the order of their places.
+    /// Collects the problems of `file`, sorted by position.
     #[must_use]
     pub fn new(file: impl Into<String>, mut problems: Vec<Problem>) -> Self {
         problems.sort();
@@ -61,7 +62,7 @@ impl Problems {
         }
     }
 
-    /// All of them, at least one.
+    /// Returns the problems. There is at least one.
     #[must_use]
     pub fn list(&self) -> &[Problem] {
         &self.problems
@@ -69,7 +70,8 @@ impl Problems {
 }
 
 impl fmt::Display for Problems {
-    /// One line each, as compilers write them: `FILE:LINE:COLUMN: KEY: MESSAGE`, without a newline after the last.
+    /// Writes one `FILE:LINE:COLUMN: KEY: MESSAGE` line each, like a compiler, without a final
+    /// newline.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (
             at,

@@ -1,23 +1,24 @@
-//! Sizes and durations as people write them: the one reader of both. What an amount may be is for the reader of its key.
+//! Parses sizes and durations. Callers check the allowed ranges.
 //!
-//! Kubernetes, systemd and Dragonfly v1 spell the same amounts differently. All their spellings are read; of the same text
-//! with two meanings (`20G` is a power of 1000 with Kubernetes, of 1024 with the others) the caller names the one.
+//! The spellings of Kubernetes, systemd and Dragonfly v1 are all accepted. `20G` uses base 1000 in
+//! Kubernetes and 1024 in the others, so the caller chooses the base.
 
 use std::time::Duration;
 
-/// What stands between one unit and the next, of K, M, G and T without an i.
+/// The base of the units K, M, G and T without an i.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Base {
-    /// 1000, as in Kubernetes and on every disk.
+    /// 1000, as in Kubernetes and disk sizes.
     Decimal,
     /// 1024, as in Dragonfly v1 and systemd.
     Binary,
 }
 
-/// Prefixes of units in their order: the first stands for the base, the next for its square.
+/// The unit prefixes, in ascending powers of the base.
 const PREFIXES: &str = "kmgtp";
 
-/// Units of a duration in milliseconds. Those of systemd, Go and people; without months, which differ in length.
+/// Duration units in milliseconds, from systemd, Go and plain English. Months are excluded, because
+/// their length varies.
 const DURATION_UNITS: &[(&[&str], u64)] = &[
     (&["ms", "msec", "msecs", "millisecond", "milliseconds"], 1),
     (&["s", "sec", "secs", "second", "seconds"], 1000),
@@ -27,10 +28,11 @@ const DURATION_UNITS: &[(&[&str], u64)] = &[
     (&["w", "week", "weeks"], 604_800_000),
 ];
 
-/// Bytes, as in `20GiB`, `20Gi`, `1.5 GB`, `20g` or `1048576`. `None` if it is no number with a unit.
+/// Parses a size such as `20GiB`, `20Gi`, `1.5 GB`, `20g` or `1048576`. Returns `None` for other
+/// text.
 ///
 /// # Errors
-/// If it is one, but more than 64 bits can hold.
+/// Fails if the size does not fit in 64 bits.
 pub(crate) fn bytes(text: &str, base: Base) -> Result<Option<u64>, String> {
     let found = Number::before(text.trim())
         .and_then(|(number, unit)| Some((number, factor(unit.trim_start(), base)?)));
@@ -43,7 +45,7 @@ pub(crate) fn bytes(text: &str, base: Base) -> Result<Option<u64>, String> {
         .ok_or_else(|| format!("'{text}' is too large"))
 }
 
-/// The bytes of a unit of sizes.
+/// Returns the number of bytes in a unit.
 fn factor(unit: &str, base: Base) -> Option<u64> {
     let unit = unit.to_ascii_lowercase();
     if matches!(unit.as_str(), "" | "b" | "byte" | "bytes") {
@@ -58,16 +60,17 @@ fn factor(unit: &str, base: Base) -> Option<u64> {
     step.checked_pow(u32::try_from(power).ok()?)
 }
 
-/// A duration: numbers with units, as in `1h30m`, `5 minutes` or `1.5h`. Only nothing at all needs no unit.
+/// Parses a duration such as `1h30m`, `5 minutes` or `1.5h`. Only zero may omit the unit.
 ///
 /// # Errors
-/// What is wrong with the text, for the operator.
+/// Returns a message for the operator if the text is invalid.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("'{text}' is not a duration, as in 90s, 5m or 1h30m");
     let (mut rest, mut total) = (text.trim(), 0u64);
     if is_number(rest) {
         let zero = rest.bytes().all(|byte| byte == b'0');
-        // systemd would take seconds; who writes 5 or 90 may mean minutes, and nothing would tell him.
+        // systemd assumes seconds, but an operator who writes 5 or 90 may mean minutes and would
+        // never notice.
         return if zero {
             Ok(Duration::ZERO)
         } else {
@@ -84,7 +87,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
             .iter()
             .find(|(names, _)| known(names))
             .map(|(_, factor)| *factor);
-        // A capital M is a month with systemd.
+        // In systemd, a capital M means months.
         let factor = factor.filter(|_| unit != "M").ok_or_else(wrong)?;
         let part = number.times(factor);
         total = part
@@ -99,19 +102,19 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Whether a text is digits and nothing else.
+/// Returns whether a text consists only of digits.
 pub(crate) fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// A decimal number that is not negative, as it is written.
+/// A non-negative decimal number in textual form.
 struct Number<'a> {
     whole: &'a str,
     fraction: &'a str,
 }
 
 impl<'a> Number<'a> {
-    /// The number that a text begins with, and what follows it.
+    /// Splits a text into its leading number and the rest.
     fn before(text: &'a str) -> Option<(Self, &'a str)> {
         let digits =
             |text: &'a str| text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
@@ -124,7 +127,7 @@ impl<'a> Number<'a> {
         (!whole.is_empty()).then_some((Self { whole, fraction }, rest))
     }
 
-    /// The product, rounded down; `None` if it is too large.
+    /// Multiplies and rounds down. Returns `None` on overflow.
     fn times(&self, factor: u64) -> Option<u64> {
         let whole = self.whole.parse::<u64>().ok()?.checked_mul(factor)?;
         let digits = self
@@ -141,7 +144,7 @@ impl<'a> Number<'a> {
 mod tests {
     use super::*;
 
-    /// What a text is in bytes with both bases.
+    /// Parses a size with both bases.
     fn both(text: &str) -> [Option<u64>; 2] {
         [Base::Decimal, Base::Binary].map(|base| bytes(text, base).ok().flatten())
     }
@@ -149,7 +152,7 @@ mod tests {
     #[test]
     fn sizes_are_read_as_people_write_them() {
         for (text, decimal, binary) in [
-            // As in commit 7d49ef7.
+            // Plain bytes and full units.
             ("1048576", 1 << 20, 1 << 20),
             ("0", 0, 0),
             ("7B", 7, 7),
@@ -168,7 +171,7 @@ mod tests {
             ("1.5G", 1_500_000_000, 3 << 29),
             ("20m", 20_000_000, 20 << 20),
             ("64K", 64_000, 64 << 10),
-            // People.
+            // Informal spellings.
             ("20gb", 20_000_000_000, 20 << 30),
             ("20gib", 20 << 30, 20 << 30),
             ("20 GiB", 20 << 30, 20 << 30),

@@ -1,7 +1,9 @@
-//! Walks a tree by its schema and collects what does not fit: unknown keys, keys given twice, values of a wrong kind.
+//! Walks a tree and collects schema violations: unknown keys, duplicate keys and values of the
+//! wrong type.
 //!
-//! Whatever is wrong is reported once and then counts as not given, so reading goes on and finds the rest. Whoever relates
-//! values to each other asks whether a key is there, not whether it was read, so that no problem causes a second one.
+//! An invalid value is reported once and then treated as unset, so that reading continues.
+//! Cross-checks test whether a key is present, not whether it parsed, so that one problem does not
+//! cause another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -11,16 +13,16 @@ use super::problems::{Place, Problem};
 use super::scalar::Parsed;
 use super::tree::{Node, Value};
 
-/// How many letters may differ between what was written and what is suggested.
+/// The largest edit distance for a suggestion.
 const DISTANCE_MAX: usize = 3;
 
-/// Reads a tree and remembers all that is wrong with it.
+/// Reads a tree and collects its problems.
 pub(super) struct Reader<'a> {
     root: &'a Node,
     pub(super) problems: Vec<Problem>,
     /// Whether the configuration is for another machine.
     pub(super) offline: bool,
-    /// What of that machine was not looked at.
+    /// The items that were skipped because they belong to that machine.
     pub(super) unseen: Vec<String>,
 }
 
@@ -49,7 +51,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Whether a file or an address is another machine's, and cannot be looked at here. It is told in the end.
+    /// Returns whether a file or address must be skipped in offline mode, and records it if so.
     pub(super) fn skips(&mut self, what: impl Display) -> bool {
         if self.offline {
             let what = what.to_string();
@@ -60,17 +62,17 @@ impl<'a> Reader<'a> {
         self.offline
     }
 
-    /// The value of a key of the table, if it is given.
+    /// Returns the value of a key from the table, if present.
     pub(super) fn node(&self, path: &str) -> Option<&'a Node> {
         self.root.at(path)
     }
 
-    /// Whether a key of the table is given, and not as null.
+    /// Returns whether a key from the table is present and not null.
     pub(super) fn given(&self, path: &str) -> bool {
         self.root.given(path).is_some()
     }
 
-    /// Reports a problem of a key of the table.
+    /// Reports a problem with a key from the table.
     pub(super) fn problem(&mut self, path: &str, message: impl Into<String>) {
         let place = self
             .node(path)
@@ -78,7 +80,7 @@ impl<'a> Reader<'a> {
         self.problem_at(&place, path, message);
     }
 
-    /// Reports a problem of some value.
+    /// Reports a problem at a position.
     pub(super) fn problem_at(
         &mut self,
         place: &Place,
@@ -89,16 +91,16 @@ impl<'a> Reader<'a> {
             .push(Problem::new(place.clone(), path, message));
     }
 
-    /// A value of the table, or its default.
+    /// Parses a key from the table, or its default.
     pub(super) fn value<T>(&mut self, path: &str, parse: impl Fn(&str) -> Parsed<T>) -> Option<T> {
         match self.node(path) {
             Some(node) => self.scalar(node, path, parse),
-            // That every default parses is tested.
+            // A test checks that every default parses.
             None => parse(defaults::of(path)).ok(),
         }
     }
 
-    /// A value of the table that may be null, or its default.
+    /// Parses a nullable key from the table, or its default.
     pub(super) fn nullable<T>(
         &mut self,
         path: &str,
@@ -113,7 +115,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A single value. Blanks around it are nobody's intention: quotes, block texts and environment files leave them.
+    /// Parses a scalar. Surrounding whitespace is trimmed, because quotes, block scalars and
+    /// environment files often add it.
     pub(super) fn scalar<T>(
         &mut self,
         node: &Node,
@@ -132,7 +135,7 @@ impl<'a> Reader<'a> {
             .ok()
     }
 
-    /// A value of a mapping that is not in the table.
+    /// Parses a field of a mapping that is not in the table.
     pub(super) fn field<T>(
         &mut self,
         map: &Node,
@@ -144,7 +147,7 @@ impl<'a> Reader<'a> {
         self.scalar(node, &join(path, key), parse)
     }
 
-    /// The same for a value that has to be there. That it is missing is told at `place`.
+    /// Parses a required field. A missing one is reported at `place`.
     pub(super) fn required<T>(
         &mut self,
         map: &Node,
@@ -160,7 +163,7 @@ impl<'a> Reader<'a> {
         self.field(map, path, key, parse)
     }
 
-    /// Reports a problem of a value of a mapping.
+    /// Reports a problem with a field of a mapping.
     pub(super) fn problem_in(
         &mut self,
         map: &Node,
@@ -171,7 +174,7 @@ impl<'a> Reader<'a> {
         self.problem_at(&map.at(key).unwrap_or(map).place, join(path, key), message);
     }
 
-    /// The items of a list; nothing is an empty one.
+    /// Returns the items of a list. Null counts as empty.
     pub(super) fn list<'n>(&mut self, node: &'n Node, path: &str) -> &'n [Node] {
         match &node.value {
             Value::Null => {}
@@ -188,7 +191,7 @@ impl<'a> Reader<'a> {
         &[]
     }
 
-    /// What is read of each item of a list, if there is one.
+    /// Reads each item of an optional list.
     pub(super) fn each<T>(
         &mut self,
         node: Option<&Node>,
@@ -203,7 +206,7 @@ impl<'a> Reader<'a> {
             .collect()
     }
 
-    /// The same for a list of single values.
+    /// Parses an optional list of scalars.
     pub(super) fn scalars<T>(
         &mut self,
         node: Option<&Node>,
@@ -215,7 +218,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A mapping whose keys are all in `known`, each given once; nothing is an empty one.
+    /// Checks that a mapping has only `known` keys and no duplicates. Null counts as empty.
     pub(super) fn map<'n>(
         &mut self,
         node: &'n Node,
@@ -225,7 +228,7 @@ impl<'a> Reader<'a> {
         let map = self.any_map(node, path)?;
         let mut seen = BTreeSet::new();
         for entry in map.entries() {
-            // Said once per key, however often it is given.
+            // Report each unknown key only once.
             if seen.insert(&entry.key) && !known.contains(&entry.key.as_str()) {
                 let hint = match nearest(&entry.key, known.iter().copied()) {
                     Some(name) => format!(", did you mean {name}?"),
@@ -241,7 +244,7 @@ impl<'a> Reader<'a> {
         Some(map)
     }
 
-    /// A mapping with any keys, each given once; nothing is an empty one.
+    /// Checks that a mapping has no duplicate keys. Null counts as empty.
     pub(super) fn any_map<'n>(&mut self, node: &'n Node, path: &str) -> Option<&'n Node> {
         if !matches!(node.value, Value::Null | Value::Map(_)) {
             let (form, kind) = (form(path), node.value.kind());
@@ -271,7 +274,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What a list or mapping looks like, if the table has an example of it or of what it is in.
+/// Returns an example for the key at or above `path`, if the table has one.
 fn form(path: &str) -> String {
     let key = path.split('[').next().unwrap_or_default();
     let example = KEYS
@@ -283,7 +286,7 @@ fn form(path: &str) -> String {
     })
 }
 
-/// A path and the name of something in it, quoted where its dots would look like the path's.
+/// Appends a key to a path, quoting it if it contains a dot or a colon.
 pub(super) fn join(path: &str, key: &str) -> String {
     match (path, key.contains(['.', ':'])) {
         ("", _) => key.to_owned(),
@@ -292,7 +295,7 @@ pub(super) fn join(path: &str, key: &str) -> String {
     }
 }
 
-/// The name that was probably meant.
+/// Returns the name that was probably intended.
 pub(super) fn nearest<S: AsRef<str>>(written: &str, names: impl Iterator<Item = S>) -> Option<S> {
     let written = written.to_ascii_lowercase();
     let measured = names.map(|name| {
@@ -301,14 +304,14 @@ pub(super) fn nearest<S: AsRef<str>>(written: &str, names: impl Iterator<Item = 
             name,
         )
     });
-    // A short word must not become any other short word.
+    // Do not suggest one short word for an unrelated one.
     let near =
         measured.filter(|(distance, name)| *distance <= DISTANCE_MAX.min(name.as_ref().len() / 2));
     near.min_by_key(|(distance, _)| *distance)
         .map(|(_, name)| name)
 }
 
-/// How many letters must be added, dropped or changed to make one of the other (Levenshtein).
+/// Returns the Levenshtein distance.
 fn distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();

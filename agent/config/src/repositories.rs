@@ -1,4 +1,4 @@
-//! Section `repositories`: which images need no registry, and how many nodes keep them.
+//! Section `repositories`: the images that need no registry, and how many nodes keep them.
 
 use std::str::FromStr;
 
@@ -8,32 +8,34 @@ use super::read::{Reader, join};
 use super::scalar;
 use super::tree::Node;
 
-/// The most nodes that keep one image. Each of them asks all others once a minute; `preheat --nodes` is for more.
+/// The most nodes that can keep one image. Each polls all others once a minute; use `preheat
+/// --nodes` for more.
 pub const KEEP_MAX: u8 = 16;
 
-/// The settings of repositories.
+/// The settings of all repositories.
 #[derive(Clone, Debug, Default)]
 pub struct Repositories(Vec<(RepositoryPattern, RepositoryPolicy)>);
 
 /// The settings of one repository.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepositoryPolicy {
-    /// Whether every client gets an image that some node has, where the registry does not give it.
+    /// Whether any client may pull an image from the cluster if the registry does not serve it.
     pub shared: bool,
     /// The number of nodes that keep its latest images.
     pub keep: u8,
 }
 
-/// A repository, or with `/*` at the end all that are below a path.
+/// A repository, or all repositories below a path that ends in `/*`.
 #[derive(Clone, Debug)]
 struct RepositoryPattern {
     registry: HostPort,
-    /// With the registry, and without the `*`.
+    /// The pattern including the registry, without the `*`.
     text: String,
 }
 
 impl Repositories {
-    /// The settings of `registry.example.org/team/app`. The longest pattern that matches counts.
+    /// Returns the settings for a name such as `registry.example.org/team/app`. The longest
+    /// matching pattern wins.
     #[must_use]
     pub fn policy(&self, repository: &str) -> RepositoryPolicy {
         let matching = self
@@ -46,7 +48,7 @@ impl Repositories {
             .unwrap_or_default()
     }
 
-    /// Whether a registry has a shared repository.
+    /// Returns whether a registry has a shared repository.
     #[must_use]
     pub fn shares_any(&self, registry: &HostPort) -> bool {
         self.0.iter().any(|(pattern, policy)| {
@@ -110,8 +112,10 @@ impl FromStr for RepositoryPattern {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const FORM: &str = "write the registry and the repository without a tag, as in registry.example.org/team/app, \
-                            registry.example.org/team/* or docker.io/library/alpine";
+        const FORM: &str =
+            "write the registry and the repository without a tag, as in \
+             registry.example.org/team/app, registry.example.org/team/* or \
+             docker.io/library/alpine";
         let (registry, path) = text.split_once('/').ok_or(FORM)?;
         let is_letter =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
@@ -141,7 +145,9 @@ mod tests {
 
     #[test]
     fn the_longest_pattern_counts_and_names_its_registry() {
-        let text = "repositories: {r.example/team/*: {shared: true, keep: 2}, r.example/team/vault: {}, index.docker.io/*: {keep: 1}}";
+        let text =
+            "repositories: {r.example/team/*: {shared: true, keep: 2}, r.example/team/vault: {}, \
+             index.docker.io/*: {keep: 1}}";
         let config = Config::parse("f.yaml", text, std::iter::empty()).unwrap();
         for (repository, shared, keep) in [
             ("r.example/team/a/b", true, 2),

@@ -1,4 +1,5 @@
-//! What a single value means: amounts, addresses, names, words. Pure; the messages are for the operator.
+//! Pure parsers for single values: amounts, addresses, names and keywords. Their errors are written
+//! for the operator.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -13,7 +14,7 @@ use super::quantity::{self, Base};
 use super::types::{Transport, Verify, WhenRegistryDown};
 use crate::log_filter;
 
-/// What a scalar parses to, or what is wrong with it.
+/// A parsed scalar or an error message.
 pub(super) type Parsed<T> = Result<T, String>;
 
 /// The longest name of a node, a cluster or a zone: they appear in tables and log lines.
@@ -25,14 +26,15 @@ pub fn size(text: &str) -> Parsed<u64> {
     bytes.ok_or_else(|| format!("'{text}' is not a size, as in 20GiB, 512MiB, 10MB or 1048576"))
 }
 
-/// A rate in bytes per second; 0 is no limit. The base is that of Dragonfly v1, so that a limit that moves here keeps its
-/// meaning.
+/// A rate in bytes per second, or 0 for no limit. It uses Dragonfly v1's base, so that imported
+/// limits keep their meaning.
 pub fn rate(text: &str) -> Parsed<u64> {
     let amount = text.strip_suffix("/s").unwrap_or(text);
     if amount.ends_with('b') {
-        // A guess would be wrong by a factor of eight.
+        // A wrong guess would be off by a factor of eight.
         return Err(format!(
-            "'{text}' may mean bits: a rate is in bytes per second, with B or nothing, as in 20M or 64KB"
+            "'{text}' may mean bits: rates are in bytes per second, with an optional B, as in 20M \
+             or 64KB"
         ));
     }
     quantity::bytes(amount, Base::Binary)?.ok_or_else(|| {
@@ -60,7 +62,7 @@ pub(super) fn space(text: &str) -> Parsed<Space> {
         .ok_or_else(|| format!("'{text}' is neither a size, as in 20GiB, nor a share, as in 15%"))
 }
 
-/// How long an answer for a tag may be used again. A number is seconds, as every time to live is: in DNS, in HTTP.
+/// The time to live of a tag. A bare number means seconds, as in DNS and HTTP.
 pub(super) fn tag_ttl(text: &str) -> Parsed<Duration> {
     let seconds = text
         .parse()
@@ -71,19 +73,21 @@ pub(super) fn tag_ttl(text: &str) -> Parsed<Duration> {
     match ttl <= TTL_MAX {
         true => Ok(ttl),
         false => Err(format!(
-            "'{text}' is longer than 24h, after which no answer for a tag is used"
+            "'{text}' is longer than 24h, the maximum for reusing a tag"
         )),
     }
 }
 
-/// An address to listen at.
+/// A listen address.
 pub(super) fn listen(text: &str) -> Parsed<SocketAddr> {
     text.parse().map_err(|_| {
-        format!("'{text}' is not an address and port, as in 127.0.0.1:65001 or [::1]:65001 (no host names)")
+        format!(
+            "'{text}' is not an address and port, as in 127.0.0.1:65001 or [::1]:65001 (no host \
+             names)")
     })
 }
 
-/// An IP address, IPv4 in its own clothes.
+/// An IP address. IPv4-mapped addresses become IPv4.
 pub(super) fn ip(text: &str) -> Parsed<IpAddr> {
     let parsed: Result<IpAddr, _> = text.parse();
     parsed
@@ -96,13 +100,13 @@ pub(super) fn name(text: &str) -> Parsed<String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '/' | ':');
     if text.is_empty() || text.len() > NAME_CHARS_MAX || !text.chars().all(fits) {
         return Err(format!(
-            "'{text}' is not a name: 1 to {NAME_CHARS_MAX} letters, digits and . - _ / : are"
+            "'{text}' is not a name: use 1 to {NAME_CHARS_MAX} letters, digits and . - _ / :"
         ));
     }
     Ok(text.to_owned())
 }
 
-/// A path of a file; relative ones are relative to where the agent was started.
+/// A file path. Relative paths start at the agent's working directory.
 pub(super) fn file(text: &str) -> Parsed<PathBuf> {
     if text.is_empty() {
         Err("the path is empty".to_owned())
@@ -111,7 +115,7 @@ pub(super) fn file(text: &str) -> Parsed<PathBuf> {
     }
 }
 
-/// A path that does not depend on where the agent was started.
+/// An absolute path.
 pub(super) fn absolute(text: &str) -> Parsed<PathBuf> {
     let path = file(text)?;
     if path.is_absolute() {
@@ -121,7 +125,7 @@ pub(super) fn absolute(text: &str) -> Parsed<PathBuf> {
     }
 }
 
-/// True or false, in the words of YAML 1.1, of which 1.2 has the first.
+/// A boolean, including the YAML 1.1 spellings that 1.2 dropped.
 pub(super) fn boolean(text: &str) -> Parsed<bool> {
     let is = |words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
     match (is(&["yes", "y", "on"]), is(&["no", "n", "off"])) {
@@ -131,12 +135,12 @@ pub(super) fn boolean(text: &str) -> Parsed<bool> {
     }
 }
 
-/// What a node is there for.
+/// A node's role.
 pub(super) fn role(text: &str) -> Parsed<Role> {
     one_of(text, &[("node", Role::Node), ("seed", Role::Seed)])
 }
 
-/// How peers talk.
+/// The transport between peers.
 pub(super) fn transport(text: &str) -> Parsed<Transport> {
     one_of(
         text,
@@ -148,13 +152,13 @@ pub(super) fn transport(text: &str) -> Parsed<Transport> {
     )
 }
 
-/// What to do while a registry is down.
+/// The access policy while a registry is down.
 pub(super) fn when_registry_down(text: &str) -> Parsed<WhenRegistryDown> {
     use WhenRegistryDown::{Allow, Deny, Seen};
     one_of(text, &[("seen", Seen), ("allow", Allow), ("deny", Deny)])
 }
 
-/// When bytes may leave.
+/// The verification mode.
 pub(super) fn verify(text: &str) -> Parsed<Verify> {
     one_of(
         text,
@@ -165,14 +169,14 @@ pub(super) fn verify(text: &str) -> Parsed<Verify> {
     )
 }
 
-/// How much is logged.
+/// A log filter.
 pub(super) fn log(text: &str) -> Parsed<String> {
     log_filter::parse(text)
         .map(|_| text.to_owned())
         .map_err(|error| error.to_string())
 }
 
-/// How blobs are cut.
+/// The rule for piece sizes.
 pub(super) fn piece_size(text: &str) -> Parsed<PieceSizeRule> {
     use darter_tracker::PieceSize;
     match text {
@@ -190,7 +194,7 @@ pub(super) fn piece_size(text: &str) -> Parsed<PieceSizeRule> {
 /// A regular expression.
 pub(super) fn regex(text: &str) -> Parsed<Regex> {
     Regex::new(text).map_err(|error| {
-        // The library draws a picture over several lines; the last says what is wrong.
+        // The library's message spans several lines. The last one has the cause.
         let picture = error.to_string();
         let last = picture
             .lines()
@@ -216,29 +220,29 @@ pub(super) fn registry_url(text: &str) -> Parsed<http::Uri> {
     Ok(url)
 }
 
-/// The URL of a hub of models, with the path that stands before its own.
+/// The URL of a model hub, with an optional path prefix.
 pub(super) fn hub(text: &str) -> Parsed<http::Uri> {
     url(
         text,
         Meant {
-            what: "a hub of models",
+            what: "a model hub",
             example: "https://huggingface.co",
         },
     )
 }
 
-/// The URL of an index of Python packages, with the path that stands before `/simple`.
+/// The URL of a Python package index, without the final `/simple`.
 pub(super) fn index(text: &str) -> Parsed<http::Uri> {
     url(
         text,
         Meant {
-            what: "an index of packages",
+            what: "a package index",
             example: "https://pypi.org",
         },
     )
 }
 
-/// The URL of a collector of OpenTelemetry's; without a path it is that for traces.
+/// The URL of an OpenTelemetry collector. The path defaults to the one for traces.
 pub(super) fn collector(text: &str) -> Parsed<http::Uri> {
     const COLLECTOR: Meant = Meant {
         what: "a collector",
@@ -253,7 +257,7 @@ pub(super) fn collector(text: &str) -> Parsed<http::Uri> {
     http::Uri::from_parts(parts).map_err(|error| COLLECTOR.is_not(text, &error.to_string()))
 }
 
-/// The URL of a registry that stands before another one: scheme, authority, and what takes the place of `/v2` in a path.
+/// The URL of a pull-through cache: the scheme, the authority and the path that replaces `/v2`.
 pub(super) fn via(text: &str) -> Parsed<http::Uri> {
     const REGISTRY: Meant = Meant {
         what: "a registry",
@@ -272,7 +276,7 @@ pub(super) fn via(text: &str) -> Parsed<http::Uri> {
     http::Uri::from_parts(parts).map_err(|error| REGISTRY.is_not(text, &error.to_string()))
 }
 
-/// What a URL is to name.
+/// The expected kind of URL, for error messages.
 #[derive(Clone, Copy)]
 struct Meant {
     what: &'static str,
@@ -291,8 +295,8 @@ impl Meant {
 fn url(text: &str, meant: Meant) -> Parsed<http::Uri> {
     let wrong = |why: &str| meant.is_not(text, why);
     if text.contains('@') {
-        // Not echoed: there may be a password in it.
-        return Err("credentials do not belong here; clients bring their own".to_owned());
+        // Do not echo the text, because it may contain a password.
+        return Err("credentials are not allowed in this URL; clients send their own".to_owned());
     }
     let url: http::Uri = text.parse().map_err(|error| wrong(&format!("{error}")))?;
     if !matches!(url.scheme_str(), Some("http" | "https")) {
@@ -309,7 +313,7 @@ fn url(text: &str, meant: Meant) -> Parsed<http::Uri> {
     Ok(url)
 }
 
-/// One of a few words, in small letters or capitals.
+/// One of several keywords, ignoring case.
 fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> Parsed<T> {
     choices
         .iter()
@@ -380,7 +384,7 @@ mod tests {
             ("20M/s", Some(20 << 20)),
             ("20 MB/s", Some(20 << 20)),
             ("kB", None),
-            // Bits or bytes.
+            // Ambiguous between bits and bytes.
             ("1mb", None),
             ("100Mb/s", None),
             ("100Mbit", None),

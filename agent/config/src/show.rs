@@ -1,6 +1,7 @@
-//! The settings in force, the file and the environment put together: a file that says the same, with where each value was given.
+//! Prints the effective configuration as an equivalent file, with the source of each value.
 //!
-//! No value is a secret: of those the configuration has the files' names, and URLs with a password are refused.
+//! No value is a secret: the configuration only has their file names, and URLs with a password are
+//! rejected.
 
 use std::fmt::Write as _;
 
@@ -9,11 +10,11 @@ use super::defaults::{self, KEYS};
 use super::problems::Place;
 use super::tree::{Node, Value};
 
-/// Where comments begin, unless a value reaches further.
+/// The column of the comments, unless a value is longer.
 const COMMENT_AT: usize = 40;
 
 impl Config {
-    /// Every key with its value, and in a comment who gave it.
+    /// Renders every key and value, with its source as a comment.
     #[must_use]
     pub fn show(&self) -> String {
         let (mut out, mut current) = (String::new(), None);
@@ -35,7 +36,7 @@ impl Config {
         out
     }
 
-    /// A value as YAML. What null leaves to the agent is told as it was found.
+    /// Renders a value as YAML. A null that the agent resolves is shown as the resolved value.
     fn in_force(&self, path: &str, default: &str) -> String {
         let given = self.origin.root.at(path).is_some();
         let text = self
@@ -45,11 +46,11 @@ impl Config {
             .map_or_else(|| default.to_owned(), |node| flow(&node.value));
         match path {
             "node.name" if text == "null" => flow(&Value::Scalar(self.node.name.clone())),
-            // Which address is found depends on the members that discovery names.
+            // A detected address depends on the members that discovery finds.
             "node.advertise" if text == "null" && !self.node.advertise_found => {
                 flow(&Value::Scalar(self.node.advertise.to_string()))
             }
-            // On a host with IPv6 alone it is another one than the table has.
+            // On an IPv6-only host, the default differs from the table's.
             "peer.listen" if !given => flow(&Value::Scalar(self.peer.listen.to_string())),
             "gossip.listen" if !given => flow(&Value::Scalar(self.gossip.listen.to_string())),
             "cache.idle" if text == "null" => format!("{}s", self.cache.idle.as_secs()),
@@ -58,7 +59,7 @@ impl Config {
     }
 }
 
-/// A value on one line.
+/// Renders a value on one line.
 fn flow(value: &Value) -> String {
     let all = |items: Vec<String>| items.join(", ");
     match value {
@@ -81,13 +82,13 @@ fn flow(value: &Value) -> String {
     }
 }
 
-/// A text, in quotes unless it means itself without.
+/// Quotes a text if YAML requires it.
 fn quoted(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._/%-".contains(c);
     let means_itself = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && text.chars().all(plain)
         && !text.eq_ignore_ascii_case("null");
-    // JSON's strings are YAML's, and a text cannot fail to become one.
+    // JSON strings are valid YAML, and serializing a string cannot fail.
     if means_itself {
         text.to_owned()
     } else {

@@ -1,4 +1,4 @@
-//! The list of discovery sources: which there are, and what each has to be told.
+//! Parses the list of discovery sources.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,22 +11,23 @@ use super::read::{Reader, join};
 use super::scalar::{self, Parsed};
 use super::tree::{Entry, Node, Value};
 
-/// Sources of seeds. Each is a task that asks again and again.
+/// The most discovery sources. Each runs its own polling task.
 const SOURCES_MAX: usize = 16;
 
-/// Resolvers of one source: more than any resolv.conf can name.
+/// The most resolvers per source, more than resolv.conf allows.
 const SERVERS_MAX: usize = 8;
 
-/// Where a resolver listens that is given without a port.
+/// The default port of a resolver.
 const DNS_PORT: u16 = 53;
 
-/// The longest name of a Kubernetes namespace or service: they are labels of names in DNS.
+/// The longest Kubernetes namespace or service name, which is a DNS label.
 const LABEL_BYTES_MAX: usize = 63;
 
-/// All sources. `gossip` is where this agent listens: members that are found without a port have the same.
+/// Parses all sources. `gossip` is this agent's address, whose port is the default for other
+/// members.
 pub(super) fn discovery(reader: &mut Reader<'_>, gossip: Option<SocketAddr>) -> Vec<Source> {
     const PATH: &str = "discovery";
-    // An agent that takes whichever port is free is found by its own address; others are where the default is.
+    // If this agent uses an ephemeral port, assume the default port for the others.
     let default = || scalar::listen(defaults::of("gossip.listen")).ok();
     let port = gossip
         .filter(|listen| listen.port() != 0)
@@ -67,26 +68,26 @@ fn source(reader: &mut Reader<'_>, node: &Node, path: &str, port: u16) -> Option
             })
         }
         "http" => {
-            const MISSING: &str = "where the list of members is asked for";
+            const MISSING: &str = "the URL of the member list";
             Some(Source::Web {
                 url: only(reader, entry, path, "url", MISSING, web_url)?,
             })
         }
         "dns" => name(reader, entry, path, port),
         "kubernetes" => objects(reader, entry, path, port),
-        // Reported as unknown.
+        // Already reported as an unknown key.
         _ => None,
     }
 }
 
-/// Whether no source can ever find a member.
+/// Returns whether no source can ever find a member.
 pub(super) fn name_nobody(sources: &[Source]) -> bool {
     sources
         .iter()
         .all(|source| matches!(source, Source::Fixed { addresses } if addresses.is_empty()))
 }
 
-/// The only value that a source has, which may be written without its key.
+/// Parses a source's only field, whose key may be omitted.
 fn only<T>(
     reader: &mut Reader<'_>,
     entry: &Entry,
@@ -104,7 +105,7 @@ fn only<T>(
 
 fn list(reader: &mut Reader<'_>, entry: &Entry, path: &str) -> Option<Source> {
     let addresses = match &entry.node.value {
-        // The addresses without their key, as everybody writes them first.
+        // A bare list, which most people write first.
         Value::List(_) => reader.scalars(Some(&entry.node), path, parsed::<Address>),
         Value::Scalar(_) => reader
             .scalar(&entry.node, path, parsed::<Address>)
@@ -127,7 +128,7 @@ fn list(reader: &mut Reader<'_>, entry: &Entry, path: &str) -> Option<Source> {
     Some(Source::Fixed { addresses })
 }
 
-/// Without a user's name: it would be in the log.
+/// Parses a URL without credentials, which would end up in the log.
 fn web_url(text: &str) -> Parsed<http::Uri> {
     let url = text.parse::<http::Uri>().ok();
     let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
@@ -135,7 +136,7 @@ fn web_url(text: &str) -> Parsed<http::Uri> {
         url.authority()
             .is_some_and(|authority| !authority.as_str().contains('@'))
     });
-    url.ok_or_else(|| format!("'{text}' is no URL as in https://inventory.example.org/peers"))
+    url.ok_or_else(|| format!("'{text}' is not a URL like https://inventory.example.org/peers"))
 }
 
 fn name(reader: &mut Reader<'_>, entry: &Entry, path: &str, gossip: u16) -> Option<Source> {
@@ -201,7 +202,7 @@ fn objects(reader: &mut Reader<'_>, entry: &Entry, path: &str, port: u16) -> Opt
             reader.problem_at(
                 &entry.place,
                 join(path, "namespace"),
-                "of no use with nodes: true, nodes have none",
+                "has no effect with nodes: true, because nodes have no namespace",
             );
         }
         _ => {}
@@ -222,7 +223,8 @@ pub(super) fn dns_name(text: &str) -> Parsed<String> {
         return Ok(text.to_ascii_lowercase());
     }
     Err(format!(
-        "'{text}' is not a name in DNS, as in darter.kube-system.svc.cluster.local (no port, no address)"
+        "'{text}' is not a DNS name, as in darter.kube-system.svc.cluster.local (no port, no \
+         address)"
     ))
 }
 
@@ -253,6 +255,7 @@ fn label(text: &str) -> Parsed<String> {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "'{text}' is not a name in Kubernetes: 1 to {LABEL_BYTES_MAX} lower-case letters, digits and - are"
+        "'{text}' is not a Kubernetes name: use 1 to {LABEL_BYTES_MAX} lower-case letters, digits \
+         and -"
     ))
 }

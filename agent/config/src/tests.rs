@@ -1,8 +1,10 @@
-//! The configuration as a whole: what every bad input gets, where, and that nothing hides anything else.
+//! Tests of whole configurations: each bad input is reported at its position, and no problem hides
+//! another.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 mod good;
+mod malformed;
 mod spelled;
 
 use std::fs;
@@ -17,7 +19,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// All listeners on loopback: what makes a loopback address a good one.
+/// Puts all listeners on loopback, which makes a loopback address valid.
 const LOOPBACK: &str = "peer: {listen: 127.0.0.1:15001}\ngossip: {listen: 127.0.0.1:8002}\n";
 
 fn parse(text: &str) -> Result<Config, Problems> {
@@ -31,7 +33,7 @@ fn with_env(text: &str, env: &[(&str, &str)]) -> Result<Config, Problems> {
     Config::parse("f.yaml", text, env)
 }
 
-/// The lines of what is wrong with a text.
+/// Returns the problems of a text, one per line.
 fn wrong(text: &str) -> Vec<String> {
     match parse(text) {
         Ok(_) => Vec::new(),
@@ -39,7 +41,7 @@ fn wrong(text: &str) -> Vec<String> {
     }
 }
 
-/// Asserts that a text has exactly one problem, that begins like this and contains that.
+/// Asserts that a text has exactly one problem, with the given prefix and fragment.
 #[track_caller]
 fn assert_wrong(text: &str, begins: &str, contains: &str) {
     let lines = wrong(text);
@@ -52,7 +54,7 @@ fn assert_wrong(text: &str, begins: &str, contains: &str) {
     );
 }
 
-/// A folder with the files that a configuration can name.
+/// A directory for the files that a configuration refers to.
 pub(super) struct Files(TempDir);
 
 impl Files {
@@ -91,168 +93,6 @@ fn secret() -> String {
 }
 
 #[test]
-fn unknown_keys_are_found_at_every_level() {
-    for (text, begins, contains) in [
-        (
-            "proxi: {}",
-            "1:1: proxi",
-            "no such key, did you mean proxy?",
-        ),
-        (
-            "verify: streaming\nsomething: 1",
-            "2:1: something",
-            "no such key; there are node, secret_file, proxy, peer, ",
-        ),
-        (
-            "proxy: {port: 65001}",
-            "1:9: proxy.port",
-            "no such key; there are listen, tls",
-        ),
-        (
-            "proxy: {lisen: 127.0.0.1:1}",
-            "1:9: proxy.lisen",
-            "did you mean listen?",
-        ),
-        (
-            "proxy: {tls: {crt: a}}",
-            "1:15: proxy.tls.crt",
-            "did you mean cert?",
-        ),
-        (
-            "cache:\n  dir: /var/cache\n  maxsize: 1GiB",
-            "3:3: cache.maxsize",
-            "did you mean max_size?",
-        ),
-        (
-            "rules:\n  - {regex: a, driect: true}",
-            "2:16: rules[0].driect",
-            "did you mean direct?",
-        ),
-        (
-            "registries:\n  \"a:1\": {insecure: true}",
-            "2:11: registries.\"a:1\".insecure",
-            "no such key",
-        ),
-        (
-            "discovery: [{statik: {}}]",
-            "1:14: discovery[0].statik",
-            "did you mean static?",
-        ),
-        (
-            "discovery: [{static: {addresses: [], x: 1}}]",
-            "1:38: discovery[0].static.x",
-            "no such key",
-        ),
-        ("1: 2", "1:1: 1", "no such key"),
-        ("<<: {verify: streaming}", "1:1: <<", "no such key"),
-    ] {
-        assert_wrong(text, begins, contains);
-    }
-}
-
-#[test]
-fn wrong_kinds_are_found() {
-    for (text, begins, contains) in [
-        ("- a", "1:1", "a mapping is wanted here, not a list"),
-        (
-            "hello",
-            "1:1",
-            "a mapping is wanted here, not a single value",
-        ),
-        (
-            "proxy: 5",
-            "1:8: proxy",
-            "a mapping is wanted here, not a single value",
-        ),
-        (
-            "node: [a]",
-            "1:7: node",
-            "a mapping is wanted here, not a list",
-        ),
-        (
-            "cache: {max_size: [1]}",
-            "1:19: cache.max_size",
-            "a single value is wanted here, not a list",
-        ),
-        (
-            "proxy: {listen: {a: 1}}",
-            "1:17: proxy.listen",
-            "not a mapping",
-        ),
-        (
-            "proxy:\n  listen:\n",
-            "2:",
-            "a single value is wanted here, not nothing",
-        ),
-        (
-            "discovery: {static: {}}",
-            "1:12: discovery",
-            "a list is wanted here, not a mapping",
-        ),
-        (
-            "discovery: [a]",
-            "1:13: discovery[0]",
-            "a mapping is wanted here",
-        ),
-        (
-            "discovery: [{static: {addresses: a}}]",
-            "1:34: discovery[0].static.addresses",
-            "a list is wanted here",
-        ),
-        ("rules: [a]", "1:9: rules[0]", "a mapping is wanted here"),
-        (
-            "rules: [{regex: a, direct: perhaps}]",
-            "1:28: rules[0].direct",
-            "not one of: true, false",
-        ),
-        (
-            "hijack: {hosts: a}",
-            "1:17: hijack.hosts",
-            "a list is wanted here",
-        ),
-        (
-            "registries: [a]",
-            "1:13: registries",
-            "a mapping is wanted here",
-        ),
-        (
-            "node: {role: leader}",
-            "1:14: node.role",
-            "not one of: node, seed",
-        ),
-        (
-            "node: {cluster: \"a b\"}",
-            "1:17: node.cluster",
-            "not a name",
-        ),
-        (
-            "verify: later",
-            "1:9: verify",
-            "not one of: streaming, before_stream",
-        ),
-        ("tag_ttl: soon", "1:10: tag_ttl", "not a duration"),
-        ("tag_ttl: 24h1ms", "1:10: tag_ttl", "longer than 24h"),
-        (
-            "registries: {a: {tag_ttl: 2d}}",
-            "1:27: registries.a.tag_ttl",
-            "longer than 24h",
-        ),
-        (
-            "when_registry_down: panic",
-            "1:21: when_registry_down",
-            "seen, allow, deny",
-        ),
-    ] {
-        let lines = wrong(text);
-        assert!(
-            lines.len() == 1 && lines[0].starts_with(&format!("f.yaml:{begins}")),
-            "{text} {lines:?}"
-        );
-        assert!(lines[0].contains(contains), "{text} {lines:?}");
-    }
-}
-
-#[test]
 fn bad_values_are_found() {
     for (text, begins, contains) in [
         (
@@ -273,7 +113,7 @@ fn bad_values_are_found() {
         (
             "cache: {max_size: 0%}",
             "1:19: cache.max_size",
-            "a cache of nothing",
+            "cannot hold any piece",
         ),
         (
             "cache: {max_size: 99999999TiB}",
@@ -298,7 +138,7 @@ fn bad_values_are_found() {
         (
             "cache: {idle: 0s}",
             "1:15: cache.idle",
-            "longer than nothing",
+            "greater than zero",
         ),
         ("drain: 3s", "1:8: drain", "must be 4s to 1h"),
         ("cache: {scrub: 0s}", "1:16: cache.scrub", "null is never"),
@@ -421,152 +261,6 @@ fn bad_values_are_found() {
 }
 
 #[test]
-fn mistakes_in_sources_are_found() {
-    for (text, begins, contains) in [
-        ("{file: {}}", "1:14: discovery[0].file.path", "missing"),
-        (
-            "{file: {path: peers}}",
-            "1:27: discovery[0].file.path",
-            "must be absolute",
-        ),
-        ("{file: {pat: /a}}", "", ""),
-        ("{http: {}}", "1:14: discovery[0].http.url", "missing"),
-        (
-            "{http: {url: inventory.example.org}}",
-            "1:26: discovery[0].http.url",
-            "no URL as in https://",
-        ),
-        (
-            "{http: {url: \"https://me:pw@a/b\"}}",
-            "1:26: discovery[0].http.url",
-            "no URL as in https://",
-        ),
-        ("{dns: {}}", "1:14: discovery[0].dns.name", "missing"),
-        (
-            "{dns: {name: 'a b'}}",
-            "1:26: discovery[0].dns.name",
-            "not a name in DNS",
-        ),
-        (
-            "{dns: {name: 10.0.0.1}}",
-            "1:26: discovery[0].dns.name",
-            "not a name in DNS",
-        ),
-        (
-            "{dns: {name: \"a.b:53\"}}",
-            "1:26: discovery[0].dns.name",
-            "no port",
-        ),
-        (
-            "{dns: {name: a.b, port: 0}}",
-            "1:37: discovery[0].dns.port",
-            "not a port between 1 and 65535",
-        ),
-        (
-            "{dns: {name: a.b, prot: 1}}",
-            "1:31: discovery[0].dns.prot",
-            "did you mean port?",
-        ),
-        (
-            "{dns: {name: a.b, servers: 10.0.0.1}}",
-            "1:40: discovery[0].dns.servers",
-            "a list is wanted here",
-        ),
-        (
-            "{dns: {name: a.b, servers: [a]}}",
-            "1:41: discovery[0].dns.servers[0]",
-            "not the address of a resolver",
-        ),
-        (
-            "{kubernetes: {}}",
-            "1:14: discovery[0].kubernetes",
-            "a service, or nodes: true, is wanted here",
-        ),
-        (
-            "{kubernetes: {nodes: false}}",
-            "1:14: discovery[0].kubernetes",
-            "a service, or nodes: true",
-        ),
-        (
-            "{kubernetes: {nodes: maybe}}",
-            "1:34: discovery[0].kubernetes.nodes",
-            "not one of: true, false",
-        ),
-        (
-            "{kubernetes: {nodes: true, service: a}}",
-            "1:14: discovery[0].kubernetes",
-            "are two sources",
-        ),
-        (
-            "{kubernetes: {nodes: true, namespace: a}}",
-            "1:14: discovery[0].kubernetes.namespace",
-            "of no use",
-        ),
-        (
-            "{kubernetes: {service: A_b}}",
-            "1:36: discovery[0].kubernetes.service",
-            "not a name in Kubernetes",
-        ),
-        (
-            "{kubernetes: {service: a, kubeconfig: b}}",
-            "1:51: discovery[0].kubernetes.kubeconfig",
-            "must be absolute",
-        ),
-        ("{kubernetes: {servise: a}}", "", ""),
-    ] {
-        let text = format!("discovery: [{text}]");
-        if begins.is_empty() {
-            // The key that was meant is missing as well.
-            assert_eq!(wrong(&text).len(), 2, "{text}");
-        } else {
-            assert_wrong(&text, begins, contains);
-        }
-    }
-    let many = ["10.0.0.1"; 9].join(", ");
-    assert_wrong(
-        &format!("discovery: [{{dns: {{name: a.b, servers: [{many}]}}}}]"),
-        "1:40: discovery[0].dns.servers",
-        "more than 8 resolvers",
-    );
-    // All of them at once.
-    assert_eq!(
-        wrong("discovery: [{dns: {}}, {kubernetes: {nodes: false}}, {dns: {name: 'a b'}}]").len(),
-        3
-    );
-}
-
-#[test]
-fn duplicate_keys_are_found() {
-    assert_wrong(
-        "verify: streaming\nverify: streaming",
-        "2:1: verify",
-        "given twice, first in line 1",
-    );
-    assert_wrong(
-        "proxy:\n  listen: 127.0.0.1:1\n  listen: 127.0.0.1:2",
-        "3:3: proxy.listen",
-        "given twice, first in line 2",
-    );
-    assert_wrong(
-        "registries: {a: {}, a: {}}",
-        "1:21: registries.a",
-        "given twice",
-    );
-}
-
-#[test]
-fn what_is_not_yaml_is_found() {
-    assert_wrong("proxy: [1\nnode: 2", "2:5", "not valid YAML");
-    assert_wrong("proxy: *nothing", "1:8", "not valid YAML");
-    assert_wrong(
-        "```yaml\nproxy: {}\n```\n",
-        "1:1",
-        "remove the lines with ```",
-    );
-    assert_wrong("proxy: {}\n```\n", "2:1", "remove the lines with ```");
-}
-
-#[test]
 fn addresses_that_nobody_reaches_are_found() {
     for (text, begins, contains) in [
         (
@@ -653,7 +347,7 @@ fn listeners_in_each_others_way_are_found() {
             "{text} {lines:?}"
         );
     }
-    // UDP and TCP have ports of their own, and port 0 is whatever is free.
+    // UDP and TCP ports do not conflict, and port 0 never does.
     assert_eq!(wrong("admin: {listen: \"0.0.0.0:8002\"}"), [""; 0]);
     assert_eq!(
         wrong("admin: {listen: \"127.0.0.1:0\"}\nproxy: {listen: \"127.0.0.1:0\"}"),
@@ -715,7 +409,7 @@ fn bad_secret_files_are_found() {
         "3:14: secret_file",
         "larger than",
     );
-    // Everything that is wrong with the file at once.
+    // All problems of the file are reported at once.
     let path = files.write("secret", format!("{short}\n?\n{}\n", secret()), 0o604);
     assert_eq!(wrong(&format!("{LOOPBACK}secret_file: {path}")).len(), 3);
 }
@@ -740,7 +434,7 @@ fn bad_certificates_and_keys_are_found() {
             cert.as_str(),
             other_key.as_str(),
             "key",
-            "does not fit the certificate",
+            "does not match the certificate",
         ),
         (
             &cert,
@@ -803,7 +497,7 @@ fn bad_certificates_and_keys_are_found() {
         assert_wrong(&text, "2:16: registries.a.ca_file", contains);
     }
     let text = format!("registries: {{a: {{ca_file: {cert}, insecure_http: true}}}}");
-    assert_wrong(&text, "1:27: registries.a.ca_file", "of no use");
+    assert_wrong(&text, "1:27: registries.a.ca_file", "has no effect");
 }
 
 #[test]
@@ -960,8 +654,9 @@ fn peers_need_their_port_for_tcp_unless_they_use_quic_alone() {
     let secret = files.write("secret", format!("{}\n", "A".repeat(44)), 0o600);
     for (transport, free) in [("auto", false), ("tcp", false), ("quic", true)] {
         let text = format!(
-            "secret_file: {secret}\nproxy: {{listen: \"127.0.0.1:0\"}}\nadmin: {{listen: \"127.0.0.1:0\"}}\n\
-             gossip: {{listen: \"127.0.0.1:0\"}}\npeer: {{transport: {transport}, listen: \"127.0.0.1:{port}\"}}"
+            "secret_file: {secret}\nproxy: {{listen: \"127.0.0.1:0\"}}\nadmin: {{listen: \
+             \"127.0.0.1:0\"}}\ngossip: {{listen: \"127.0.0.1:0\"}}\npeer: {{transport: \
+             {transport}, listen: \"127.0.0.1:{port}\"}}"
         );
         let tried = parse(&text).unwrap().try_listeners(&[]);
         assert_eq!(tried.is_ok(), free, "{transport}: {tried:?}");

@@ -1,10 +1,10 @@
-//! Bytes of a file as text, whichever editor, shell or spreadsheet wrote them. The one place that decodes.
+//! Decodes files as text, whichever editor, shell or spreadsheet wrote them.
 
-/// The text of a file: UTF-8, or UTF-16 that begins with a byte-order mark. Without the mark, with `\n` at the end of lines
-/// whatever ended them, and with plain blanks where a web page had some that do not break.
+/// Decodes UTF-8, or UTF-16 with a byte-order mark. Strips the mark, normalizes line endings to
+/// `\n`, and replaces non-breaking spaces.
 ///
 /// # Errors
-/// What the bytes are instead, as far as it can be told, and what to do.
+/// Returns a message with the probable format and advice.
 pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
@@ -21,7 +21,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
         .replace('\u{a0}', " "))
 }
 
-/// The same for what is read in part only, as PEM is: what is no UTF-8 stands between the parts.
+/// Decodes lossily, for formats such as PEM that ignore text between blocks.
 pub(crate) fn decode_lossy(bytes: &[u8]) -> String {
     decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
 }
@@ -31,7 +31,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let text = String::from_utf16(&units.iter().map(|bytes| unit(*bytes)).collect::<Vec<_>>());
     text.ok()
         .filter(|_| rest.is_empty())
-        .ok_or_else(|| "this begins as UTF-16 and is broken: save it as UTF-8".to_owned())
+        .ok_or_else(|| "this is invalid UTF-16: save it as UTF-8".to_owned())
 }
 
 fn utf8(bytes: &[u8]) -> Result<String, String> {
@@ -41,22 +41,24 @@ fn utf8(bytes: &[u8]) -> Result<String, String> {
     std::str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
         let before = bytes.get(..error.valid_up_to()).unwrap_or_default();
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!("line {line} is not UTF-8, but probably in an older code page as Windows-1252 is: save it as UTF-8")
+        format!(
+            "line {line} is not UTF-8, but probably in an older code page such as Windows-1252: \
+             save it as UTF-8")
     })
 }
 
-/// What bytes are that are no text, by how they begin.
+/// Identifies a non-text format by its first bytes.
 pub(crate) fn kind(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0x1f, 0x8b, ..] => Some("compressed with gzip: unpack it first"),
         [b'P', b'K', 3, 4, ..] => Some("a ZIP archive: unpack it first"),
-        // A sequence whose length takes one or two bytes: every certificate and nearly every key.
-        [0x30, 0x81 | 0x82, ..] => Some("DER: turn it into PEM, with openssl and -inform der"),
-        // Letters of ASCII in two bytes each.
+        // A DER sequence with a one- or two-byte length: every certificate and nearly every key.
+        [0x30, 0x81 | 0x82, ..] => Some("DER: convert it to PEM with openssl and -inform der"),
+        // ASCII characters in two bytes each.
         [0, a, 0, b, ..] | [a, 0, b, 0, ..] if *a != 0 && *b != 0 => {
             Some("UTF-16 without a byte-order mark: save it as UTF-8")
         }
-        _ if bytes.contains(&0) => Some("no text, since it has zero bytes"),
+        _ if bytes.contains(&0) => Some("not text, because it contains zero bytes"),
         _ => None,
     }
 }
@@ -109,7 +111,7 @@ mod tests {
             ),
             (
                 [&pair("\u{feff}a")[..], &[0]].concat(),
-                "UTF-16 and is broken",
+                "invalid UTF-16",
             ),
             (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
             (b"\x1f\x8b\x08\0".to_vec(), "gzip"),

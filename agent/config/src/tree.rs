@@ -1,7 +1,7 @@
-//! A YAML document as a tree whose every key and value knows its line and column.
+//! A YAML document as a tree in which every key and value has its line and column.
 //!
-//! Typed deserialisation stops at the first error; a tree can be walked to the end. Scalars keep the text they were
-//! written as, so that a version 1.10 stays 1.10 and the reader of a key decides what its text means. Not here: keys.
+//! Typed deserialisation stops at the first error, but a tree can be walked to the end. Scalars
+//! keep their source text, so 1.10 stays 1.10 and each key's parser interprets it.
 
 use std::fmt;
 
@@ -13,14 +13,14 @@ use serde_saphyr::{
 
 use super::problems::{Place, Problem};
 
-/// A value and where it stands.
+/// A value and its position.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Node {
     pub(super) place: Place,
     pub(super) value: Value,
 }
 
-/// What a value is.
+/// A YAML value.
 #[derive(Clone, Debug, Default)]
 pub(super) enum Value {
     #[default]
@@ -30,7 +30,7 @@ pub(super) enum Value {
     Map(Vec<Entry>),
 }
 
-/// One `key: value` of a mapping, in the order of the file. A key may occur twice; whoever walks the tree says so.
+/// One `key: value` of a mapping, in file order. Duplicates are kept for the reader to report.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) key: String,
@@ -39,7 +39,7 @@ pub(super) struct Entry {
 }
 
 impl Node {
-    /// The entries of a mapping; anything else has none.
+    /// Returns the entries of a mapping, or none for other values.
     pub(super) fn entries(&self) -> &[Entry] {
         if let Value::Map(entries) = &self.value {
             entries
@@ -48,18 +48,18 @@ impl Node {
         }
     }
 
-    /// The entry of a key; the first, if there are more.
+    /// Returns the first entry for a key.
     pub(super) fn get(&self, key: &str) -> Option<&Entry> {
         self.entries().iter().find(|entry| entry.key == key)
     }
 
-    /// The value of a key of the configuration, as in `proxy.listen`.
+    /// Returns the value at a dotted path such as `proxy.listen`.
     pub(super) fn at(&self, path: &str) -> Option<&Self> {
         path.split('.')
             .try_fold(self, |node, key| Some(&node.get(key)?.node))
     }
 
-    /// The same, unless that is null.
+    /// Returns the value at a dotted path, unless it is null.
     pub(super) fn given(&self, path: &str) -> Option<&Self> {
         self.at(path)
             .filter(|node| !matches!(node.value, Value::Null))
@@ -67,7 +67,7 @@ impl Node {
 }
 
 impl Value {
-    /// What it is, for messages.
+    /// Describes the value's type for messages.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Self::Null => "nothing",
@@ -78,21 +78,21 @@ impl Value {
     }
 }
 
-/// The tree of a document. An empty document is [`Value::Null`].
+/// Parses a document. An empty document is [`Value::Null`].
 ///
 /// # Errors
-/// If the text is not YAML: the one problem that hides all others.
+/// Fails if the text is not YAML. This problem hides all others.
 pub(super) fn parse(text: &str) -> Result<Node, Problem> {
     let options = serde_saphyr::options! {
-        // Both occurrences are wanted here, to be reported with the rest.
+        // Keep both occurrences, so that they are reported with the other problems.
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         // A configuration this small needs no inheritance; `<<` is an unknown key.
         merge_keys: MergeKeyPolicy::AsOrdinary,
         emit_comments: false,
-        // A zone may be called .inf: what a number means is for the reader of its key.
+        // A zone may be named .inf. Each key's parser interprets numbers.
         non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
     };
-    // Templates leave a line between documents after the last one.
+    // Templates can leave a separator after the last document.
     let text = text.trim_end();
     let text = text.strip_suffix("\n---").unwrap_or(text);
     match serde_saphyr::from_str_with_options::<Spanned<Raw>>(text, options) {
@@ -101,15 +101,19 @@ pub(super) fn parse(text: &str) -> Result<Node, Problem> {
             let error = error.without_snippet();
             let place = error.location().map_or(Place::Whole, place);
             if let Error::MultipleDocuments { .. } = error {
-                let message = "a second document begins after ---: a configuration is one, so keep the one that is meant";
+                let message =
+                    "a second document begins after ---: a configuration is a single document, so \
+                     remove the other";
                 return Err(Problem::new(place, "", message));
             }
             if text.lines().any(|line| line.starts_with("```")) {
-                let message = "not valid YAML: remove the lines with ```, which belong to the page that it was copied from";
+                let message =
+                    "not valid YAML: remove the lines with ```, which were copied from a Markdown \
+                     page";
                 return Err(Problem::new(place, "", message));
             }
             let message = one_line(&error.render_with_formatter(&UserMessageFormatter));
-            // The place says that already.
+            // Drop the position, which the problem already has.
             let message = message
                 .rsplit_once(" at line ")
                 .map_or(message.as_str(), |(message, _)| message);
@@ -133,12 +137,12 @@ fn place(location: Location) -> Place {
     }
 }
 
-/// The tree as the YAML library gives it.
+/// The tree as the YAML library returns it.
 enum Raw {
     Null,
     /// A string, unescaped.
     Text(String),
-    /// Something that YAML reads as a number or a truth value. Its text is in the source, at its location.
+    /// A number or boolean. Its text is read from the source at its location.
     Typed,
     List(Vec<Spanned<Raw>>),
     Map(Vec<(Spanned<Raw>, Spanned<Raw>)>),
@@ -172,7 +176,7 @@ fn entry((key, value): (Spanned<Raw>, Spanned<Raw>), source: &str) -> Entry {
     let key = node(key, source);
     let text = match key.value {
         Value::Scalar(text) => text,
-        // Such keys are in no schema: reported as unknown under this name.
+        // No schema has such keys, so they are reported as unknown under these names.
         Value::Null => "null".to_owned(),
         Value::List(_) => "[...]".to_owned(),
         Value::Map(_) => "{...}".to_owned(),
@@ -184,7 +188,7 @@ fn entry((key, value): (Spanned<Raw>, Spanned<Raw>), source: &str) -> Entry {
     }
 }
 
-/// The text of a scalar as it was written.
+/// Returns the source text of a scalar.
 fn written(location: Location, source: &str) -> String {
     let span = location.span();
     let range = span
@@ -266,7 +270,7 @@ impl<'de> Visitor<'de> for RawVisitor {
 mod tests {
     use super::*;
 
-    /// Every key and scalar with its place.
+    /// Lists every key and scalar with its position.
     fn flat(node: &Node, path: &str, out: &mut Vec<String>) {
         let at = |place: &Place| match place {
             Place::File { line, column } => format!("{line}:{column}"),
@@ -291,7 +295,9 @@ mod tests {
 
     #[test]
     fn everything_keeps_its_text_and_place() {
-        let text = "a: {b: 1.10, c: [yes, 007]}\nd: 'it''s'\nd: ~\n\"é\": 20GiB  # so\ne: -1_0\nf: 99999999999999999999999999\ng: &x 0x10\nh: *x\ni: .inf\n";
+        let text =
+            "a: {b: 1.10, c: [yes, 007]}\nd: 'it''s'\nd: ~\n\"é\": 20GiB  # so\ne: -1_0\nf: \
+             99999999999999999999999999\ng: &x 0x10\nh: *x\ni: .inf\n";
         let mut out = Vec::new();
         flat(&parse(text).unwrap(), "", &mut out);
         assert_eq!(

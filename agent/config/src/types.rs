@@ -1,5 +1,5 @@
-//! What a configuration says, in the types that the agent works with. Made by [`super::Config::load`] alone, so a value
-//! of these types has been checked.
+//! The types of the configuration. Only [`super::Config::load`] creates them, so their values are
+//! validated.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use darter_common::host::{HostPattern, HostPort};
 use darter_store::Space;
 pub use darter_transport::Mode as Transport;
 
-/// A value that is never printed: what `Debug` shows is that there is one. It has no `Display`.
+/// A value that is never printed. `Debug` shows a placeholder, and there is no `Display`.
 #[derive(Clone)]
 pub struct Redacted<T>(T);
 
@@ -25,7 +25,7 @@ impl<T> Redacted<T> {
         Self(value)
     }
 
-    /// The value, for the one place that needs it.
+    /// Returns the hidden value.
     pub const fn expose(&self) -> &T {
         &self.0
     }
@@ -37,46 +37,48 @@ impl<T> fmt::Debug for Redacted<T> {
     }
 }
 
-/// Section `node`: who this agent is.
+/// Section `node`: the agent's identity.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Its name, shown to people. The host's name unless set.
+    /// The display name, by default the host name.
     pub name: String,
-    /// Further names by which clients of this host may speak to it.
+    /// Additional names that local clients may use for this host.
     pub host_names: Vec<HostPattern>,
-    /// The cluster that it belongs to; enters every key, so members of another one cannot even read its datagrams.
+    /// The cluster's name. All keys are derived with it, so other clusters cannot read this node's
+    /// datagrams.
     pub cluster: String,
-    /// The address that peers reach it at, for gossip and pieces.
+    /// The address that peers use for gossip and pieces.
     pub advertise: IpAddr,
-    /// Whether that was merely found. The address that seeds are reached from is better then.
+    /// Whether `advertise` was only detected. If so, the address that routes to the seeds is
+    /// preferred.
     pub advertise_found: bool,
-    /// Where it stands, for preferring near peers.
+    /// The zone, for preferring nearby peers.
     pub zone: Option<String>,
-    /// The Kubernetes node that it is on, whose zone is its own where none is given.
+    /// The Kubernetes node that the agent runs on, which supplies the default zone.
     pub kubernetes_node: Option<String>,
-    /// The key of a taint that this node loses once the agent is ready.
+    /// The key of a taint to remove once the agent is ready.
     pub startup_taint: Option<String>,
-    /// What it is there for.
+    /// The node's role.
     pub role: Role,
 }
 
 /// Section `proxy`: the port that container runtimes talk to.
 #[derive(Clone, Debug)]
 pub struct Proxy {
-    /// Where it listens.
+    /// The listen address.
     pub listen: SocketAddr,
-    /// The certificate it serves TLS with; plain HTTP without one.
+    /// The TLS certificate, or `None` for plain HTTP.
     pub tls: Option<Arc<Identity>>,
 }
 
-/// A certificate chain and the key that fits its first certificate.
+/// A certificate chain and the key of its first certificate.
 #[derive(Debug)]
 pub struct Identity {
-    /// Where the chain was read.
+    /// The file that the chain came from.
     pub cert_file: PathBuf,
-    /// Where the key was read.
+    /// The file that the key came from.
     pub key_file: PathBuf,
-    /// The chain, its own certificate first.
+    /// The chain, leaf first.
     pub chain: Vec<CertificateDer<'static>>,
     /// The private key.
     pub key: Redacted<PrivateKeyDer<'static>>,
@@ -85,50 +87,50 @@ pub struct Identity {
 /// Section `peer`: pieces and tracker calls.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// Where it listens.
+    /// The listen address.
     pub listen: SocketAddr,
-    /// How bytes travel between members.
+    /// The transport between members.
     pub transport: Transport,
 }
 
 /// Section `gossip`: membership and events.
 #[derive(Clone, Debug)]
 pub struct Gossip {
-    /// Where it listens.
+    /// The listen address.
     pub listen: SocketAddr,
 }
 
 /// Section `admin`: health, metrics, status.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    /// Where it listens.
+    /// The listen address.
     pub listen: SocketAddr,
-    /// What clients show to read or change anything; `None` lets those of this host do so, and nobody else.
+    /// The token that clients must present. With `None`, only local clients have access.
     pub token: Option<Arc<Redacted<String>>>,
-    /// Whether metrics are for whoever reaches the port.
+    /// Whether any client may read the metrics.
     pub public_metrics: bool,
 }
 
-/// Section `cache`: what is kept on disk.
+/// Section `cache`: the disk cache.
 #[derive(Clone, Debug)]
 pub struct Cache {
-    /// The folder, absolute. Need not exist.
+    /// The absolute path of the directory, which need not exist.
     pub dir: PathBuf,
-    /// How much may be kept.
+    /// The size limit.
     pub max_size: Space,
-    /// How much of the file system must stay free.
+    /// The space to leave free on the file system.
     pub min_free: Space,
-    /// How long a blob is kept that nobody asks for; more than zero. Unless it was said, longer on a seed.
+    /// How long an unused blob is kept; never zero. The default is longer on a seed.
     pub idle: Duration,
-    /// How often each blob is compared with what it was; `None` is never.
+    /// How often each blob is verified again, or `None` for never.
     pub scrub: Option<Duration>,
-    /// Where a container runtime keeps blobs that are given to others.
+    /// The container runtime's blob directory, which is served to peers.
     pub runtime_blobs: Option<PathBuf>,
-    /// The socket at which containerd lists its images.
+    /// The socket for listing containerd's images.
     pub runtime_socket: Option<PathBuf>,
 }
 
-/// Section `limits`, in bytes per second; 0 is none.
+/// Section `limits`, in bytes per second. 0 means no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// All downloads together, from peers and registries.
@@ -139,96 +141,96 @@ pub struct Limits {
     pub per_task: u64,
 }
 
-/// Section `registry_mirror`: whom origin-form requests are for.
+/// Section `registry_mirror`: the registries for origin-form requests.
 #[derive(Clone, Debug)]
 pub struct RegistryMirror {
-    /// The registry of requests that do not name one with `?ns=`; `None` refuses those. Scheme and authority only.
+    /// The registry for requests without `?ns=`, as scheme and authority. `None` refuses them.
     pub remote: Option<http::Uri>,
-    /// Whether such requests are passed on, without the swarm.
+    /// Whether mirror requests bypass the swarm.
     pub direct: bool,
-    /// Further ports, each of which is a mirror of one registry.
+    /// Additional ports that each mirror one registry.
     pub listeners: Vec<MirrorListener>,
 }
 
-/// A port that mirrors one registry, for clients that cannot say which one they mean.
+/// A port that mirrors one registry, for clients that cannot name it in their requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MirrorListener {
-    /// Where it listens.
+    /// The listen address.
     pub listen: SocketAddr,
-    /// The registry of requests that do not name one with `?ns=`. Scheme and authority only.
+    /// The registry for requests without `?ns=`, as scheme and authority.
     pub remote: http::Uri,
 }
 
-/// Section `endpoints`: what programs are pointed at by a variable of theirs.
+/// Section `endpoints`: the services that programs select with an environment variable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints {
-    /// A further port, for these alone.
+    /// An additional address that serves only the endpoints.
     pub listen: Option<SocketAddr>,
-    /// The hub of models behind `/hf`; `None` is none.
+    /// The model hub behind `/hf`, if enabled.
     pub hf: Option<http::Uri>,
-    /// The index of Python packages behind `/pypi`; `None` is none.
+    /// The Python package index behind `/pypi`, if enabled.
     pub pypi: Option<http::Uri>,
 }
 
-/// One of `rules`: what to do with a URL. The first whose expression is found in it wins.
+/// An entry of `rules`. The first rule that matches a URL wins.
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// Searched in the whole URL, unanchored.
+    /// An unanchored expression, matched against the whole URL.
     pub regex: Regex,
-    /// Pass it through, without the swarm.
+    /// Whether to bypass the swarm.
     pub direct: bool,
-    /// Ask upstream over HTTPS, whatever the client spoke.
+    /// Whether to use HTTPS upstream, whatever the client used.
     pub use_https: bool,
-    /// Ask this host instead.
+    /// A host to use instead of the requested one.
     pub redirect: Option<HostPort>,
-    /// Parameters of the URL that do not tell files apart, separated by `&`.
+    /// Query parameters to ignore when identifying a file, separated by `&`.
     pub filter: Option<String>,
 }
 
-/// Section `hijack`: whose TLS the proxy terminates.
+/// Section `hijack`: the hosts whose TLS the proxy terminates.
 #[derive(Clone, Debug)]
 pub struct Hijack {
-    /// The CA that leaves are signed with, or a static certificate. There whenever `hosts` is not empty.
+    /// The CA that signs leaves, or a static certificate. Always set if `hosts` is not empty.
     pub identity: Option<Arc<Identity>>,
-    /// The hosts; empty: none.
+    /// The hijacked hosts.
     pub hosts: Vec<HostPattern>,
 }
 
-/// One of `registries`: how a host is spoken to.
+/// An entry of `registries`: the settings for one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registry {
     /// Plain HTTP instead of HTTPS.
     pub insecure_http: bool,
-    /// PEM certificates that are trusted for this registry beside the system's.
+    /// A PEM file with CAs to trust for this registry, in addition to the system's.
     pub ca_file: Option<PathBuf>,
-    /// What that file holds.
+    /// The certificates from that file.
     pub authorities: Vec<CertificateDer<'static>>,
-    /// How long its answers for tags may be used again; `None`: as for all others.
+    /// How long its responses for tags may be reused. `None` uses the global setting.
     pub tag_ttl: Option<Duration>,
-    /// Whom mirrored requests for this registry go to instead. The path, without a final slash, stands in the place of
-    /// `/v2`; it is never empty.
+    /// The cache that receives mirrored requests for this registry. Its path replaces `/v2`; it is
+    /// never empty and has no trailing slash.
     pub via: Option<http::Uri>,
     /// The agent's own credentials for `via`.
     pub credentials_file: Option<PathBuf>,
 }
 
-/// What to do about a blob that is in the cache when its registry cannot be asked.
+/// The policy for a cached blob whose registry is unavailable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WhenRegistryDown {
-    /// Serve it to a credential that the registry let into the blob's repository within the last day.
+    /// Serve credentials that the registry accepted for the blob's repository within the last day.
     #[default]
     Seen,
-    /// Serve it to anybody, if the registry ever said that it is in this repository.
+    /// Serve any client, if the registry has ever confirmed that the blob is in this repository.
     Allow,
     /// Serve nothing.
     Deny,
 }
 
-/// When bytes may leave for a client.
+/// The verification required before bytes are sent to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verify {
-    /// As pieces pass their digest; the last one only when the whole blob has passed its own.
+    /// Send each piece once it is verified, but the last only after the whole blob is.
     Streaming,
-    /// When the whole blob has passed its digest.
+    /// Send nothing until the whole blob is verified.
     BeforeStream,
 }

@@ -1,4 +1,4 @@
-//! `dfget_flags`: what dfdaemon v1 gave to every `dfget` that it ran.
+//! `dfget_flags`: the flags that dfdaemon v1 passed to every `dfget`.
 
 use super::{Import, Node, keys, number, text};
 
@@ -26,11 +26,11 @@ const SWITCHES: [&str; 7] = [
     "--verbose",
 ];
 
-/// What dfdaemon sets by itself, and what shows something on a terminal. Nothing is lost with them.
+/// Flags that dfdaemon sets itself or that only affect the terminal. They are dropped silently.
 const SILENT: [&str; 4] = ["--dfdaemon", "--showbar", "-b", "--console"];
 
 impl Import<'_> {
-    /// Takes over what has a counterpart, and notes the rest, flag by flag.
+    /// Imports the supported flags and adds a note for each other one.
     pub(super) fn dfget_flags(&mut self, node: &Node) {
         const PATH: &str = "dfget_flags";
         let items = self.reader.list(node, PATH).iter();
@@ -70,7 +70,7 @@ impl Import<'_> {
                 self.note(
                     &at.place,
                     &key,
-                    "left out: nobody can be reached there; the agent finds its address itself",
+                    "left out: this address cannot be advertised; the agent detects its own",
                 );
             }
             "--ip" => self.set("node.advertise", &key, place, value),
@@ -81,7 +81,9 @@ impl Import<'_> {
             },
             "--expiretime" => {
                 self.set("cache.idle", &key, place, value);
-                let message = "became cache.idle; without it blobs are kept for 1h, so that late nodes still find them";
+                let message =
+                    "became cache.idle; without it blobs are kept for 1h, so that late nodes still \
+                     find them";
                 self.note(&at.place, &key, message);
             }
             "--filter" => self.filter = Some(value),

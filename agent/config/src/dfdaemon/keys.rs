@@ -1,11 +1,11 @@
-//! The keys of dfdaemon v1, and by them whose file it is: one of somebody else would have all its keys left out, and what
-//! remains keeps everything out of the swarm.
+//! The keys of dfdaemon v1, and the detection of other formats. Importing another format would drop
+//! every key and yield a configuration that bypasses the swarm.
 
 use super::{Node, Problem};
 use crate::defaults;
 use crate::problems::Place;
 
-/// Keys that have a counterpart.
+/// The keys that can be imported.
 const TAKEN: [&str; 12] = [
     "registry_mirror",
     "proxies",
@@ -21,11 +21,12 @@ const TAKEN: [&str; 12] = [
     "urlfilter",
 ];
 
-/// What v1 did with every certificate error and this agent never does.
-pub(super) const INSECURE: &str = "left out: certificates are always checked. Give a private CA as certs, or plain HTTP as \
-                        registries.HOST.insecure_http";
+/// The note for `insecure`. v1 could ignore certificate errors, but this agent never does.
+pub(super) const INSECURE: &str =
+    "left out: certificates are always checked. Use certs for a private CA, or \
+     registries.HOST.insecure_http for plain HTTP";
 
-/// What is said of keys, and of flags in `dfget_flags`, that have no counterpart. Others are unknown.
+/// The notes for unsupported keys and `dfget_flags`. Any others are unknown.
 const LEFT_OUT: [(&[&str], &str); 18] = [
     (
         &["supernodes", "--node"],
@@ -33,16 +34,16 @@ const LEFT_OUT: [(&[&str], &str); 18] = [
     ),
     (
         &["localrepo", "workHome", "--home"],
-        "left out: cache.dir is /var/lib/darter unless it is set, and v1's files are of no use",
+        "left out: cache.dir defaults to /var/lib/darter, and v1's files cannot be reused",
     ),
     (&["dfpath"], "left out: no other program is run"),
     (
         &["maxprocs"],
-        "left out: half as many threads as there are cores, at most eight, do what does not block",
+        "left out: the agent uses one worker thread per two cores, at most eight",
     ),
     (
         &["verbose", "--verbose"],
-        "left out: DARTER_LOG=debug in the agent's environment does that",
+        "left out: set DARTER_LOG=debug in the agent's environment instead",
     ),
     (
         &["logConfig"],
@@ -51,28 +52,28 @@ const LEFT_OUT: [(&[&str], &str); 18] = [
     (&["streamMode"], "left out: blobs are always streamed"),
     (
         &["--alivetime"],
-        "left out: serving peers is the agent's work for as long as it runs",
+        "left out: the agent serves peers for as long as it runs",
     ),
     (&["--minrate"], "left out: timeouts do not depend on a rate"),
     (
         &["timeout", "--timeout"],
-        "left out: what stands still is noticed, however long a blob takes",
+        "left out: the agent detects stalls instead of limiting the total time",
     ),
     (
         &["--identifier", "--md5"],
-        "left out: blobs are known by their digest",
+        "left out: blobs are identified by their digest",
     ),
     (
         &["callsystem", "--callsystem"],
-        "left out: metrics name no caller",
+        "left out: metrics do not identify callers",
     ),
     (
         &["--pattern"],
-        "left out: the swarm is asked first, the registry where it does not help",
+        "left out: the agent tries the swarm first and falls back to the registry",
     ),
     (
         &["--clientqueue"],
-        "left out: pieces are written as they come",
+        "left out: pieces are written as they arrive",
     ),
     (
         &["--cacerts"],
@@ -81,15 +82,15 @@ const LEFT_OUT: [(&[&str], &str); 18] = [
     (&["--insecure"], INSECURE),
     (
         &["notbs", "--notbs"],
-        "left out: where the swarm does not help the registry is asked, always",
+        "left out: the agent always falls back to the registry",
     ),
     (&["--header"], "left out: clients send their own headers"),
 ];
 
-/// What is said of a key that nobody knows.
-pub(super) const UNKNOWN: &str = "left out: not a key of dfdaemon v1 that is known here";
+/// The note for an unknown key.
+pub(super) const UNKNOWN: &str = "left out: not a known key of dfdaemon v1";
 
-/// Keys of v2's clients, the one in Go and the one in Rust, that neither v1 nor this agent has.
+/// The keys of v2's Go and Rust clients that neither v1 nor this agent has.
 const V2: [&str; 13] = [
     "scheduler",
     "server",
@@ -106,7 +107,7 @@ const V2: [&str; 13] = [
     "objectStorage",
 ];
 
-/// What is said of a key or a flag that has no counterpart.
+/// Returns the note for an unsupported key or flag.
 pub(super) fn left_out(name: &str) -> Option<&'static str> {
     LEFT_OUT
         .iter()
@@ -114,7 +115,7 @@ pub(super) fn left_out(name: &str) -> Option<&'static str> {
         .map(|(_, why)| *why)
 }
 
-/// What to do with a file that is not one of v1; `None` if it is one.
+/// Returns advice for a file in another format, or `None` for a v1 file.
 pub(super) fn foreign(map: &Node) -> Option<Problem> {
     let keys: Vec<&str> = map
         .entries()
@@ -138,9 +139,11 @@ pub(super) fn foreign(map: &Node) -> Option<Problem> {
         V2.contains(&key) || (key == "proxy" && map.at("proxy.registryMirror").is_some())
     };
     if let Some(entry) = map.entries().iter().find(|entry| v2(&entry.key)) {
-        let message = "this is a file of Dragonfly v2, and only v1's dfdaemon.yml can be imported. Begin with what darter \
-                       config default prints: v2's proxy.registryMirror is registry_mirror there, its proxy.rules or \
-                       proxy.proxies are rules; scheduler and manager have no counterpart";
+        let message =
+            "this is a file of Dragonfly v2, and only v1's dfdaemon.yml can be imported. Start \
+             from the output of darter config default: proxy.registryMirror becomes \
+             registry_mirror, and proxy.rules or proxy.proxies become rules; scheduler and manager \
+             have no equivalent";
         return Some(Problem::new(
             entry.place.clone(),
             entry.key.as_str(),
@@ -149,9 +152,9 @@ pub(super) fn foreign(map: &Node) -> Option<Problem> {
     }
     let ours = defaults::top();
     let message = if keys.iter().all(|key| ours.contains(key)) {
-        "this is a configuration of darter already: darter config check says whether it is a good one"
+        "this is already a darter configuration: validate it with darter config check"
     } else {
-        "this is no dfdaemon.yml of Dragonfly v1: none of its keys is here"
+        "this is not a Dragonfly v1 dfdaemon.yml: it has none of its keys"
     };
     Some(Problem::new(Place::Whole, "", message))
 }

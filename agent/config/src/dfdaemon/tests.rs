@@ -4,8 +4,8 @@ use super::*;
 use crate::tests::Files;
 use crate::{Config, Limits};
 
-/// A file as Wikimedia's nodes have it: two images through the swarm, a static certificate of the registry's name, a
-/// private CA, dfget's own port.
+/// A file like those on Wikimedia's nodes: two images through the swarm, a static certificate for
+/// the registry, a private CA and a port for dfget.
 fn wikimedia(cert: &str, key: &str, ca: &str) -> String {
     format!(
         r#"# Managed by configuration management.
@@ -75,13 +75,13 @@ fn files_of_others_are_refused_with_what_to_do() {
         (
             "proxy: {listen: '127.0.0.1:65001'}\nrules: []",
             "d.yml",
-            "this is a configuration of darter already",
+            "this is already a darter configuration",
         ),
         ("# exported\n", "d.yml", "the file is empty"),
         (
             "registry-mirrors: ['https://a.org']",
             "d.yml",
-            "this is no dfdaemon.yml of Dragonfly v1",
+            "this is not a Dragonfly v1 dfdaemon.yml",
         ),
     ] {
         let told = lines(&import("d.yml", text).unwrap_err());
@@ -95,11 +95,13 @@ fn files_of_others_are_refused_with_what_to_do() {
     }
 }
 
-/// The checks of a repository's files run where none of the node's are.
+/// Files in a repository are checked without the node's files.
 #[test]
 fn files_of_another_machine_are_taken_on_trust() {
-    let text = "hostIp: 203.0.113.7\nproxies: [{regx: a, use_https: Yes}]\nregistry_mirror: {remote: 'https://a.org', certs: \
-                [/no.crt]}\nhijack_https: {cert: /no.pem, key: /no.key, hosts: [{regx: a.org}]}\n";
+    let text =
+        "hostIp: 203.0.113.7\nproxies: [{regx: a, use_https: Yes}]\nregistry_mirror: {remote: \
+         'https://a.org', certs: [/no.crt]}\nhijack_https: {cert: /no.pem, key: /no.key, hosts: \
+         [{regx: a.org}]}\n";
     assert_eq!(lines(&import("d.yml", text).unwrap_err()).len(), 4);
     let imported = super::import("d.yml", text, true).unwrap();
     for expected in ["ca_file: /no.crt", "key: /no.key", "use_https: true"] {
@@ -109,7 +111,7 @@ fn files_of_another_machine_are_taken_on_trust() {
     assert!(
         notes
             .iter()
-            .any(|note| note.ends_with("not looked at: 203.0.113.7, /no.pem, /no.key, /no.crt")),
+            .any(|note| note.ends_with("not checked: 203.0.113.7, /no.pem, /no.key, /no.crt")),
         "{notes:?}"
     );
     let wrong = super::import("d.yml", &text.replace("regx: a,", "regx: '(',"), true).unwrap_err();
@@ -162,7 +164,7 @@ fn wikimedia_s_file_means_what_it_meant() {
     assert_noted(
         &notes,
         "19:62: dfget_flags --ip",
-        "nobody can be reached there",
+        "cannot be advertised",
     );
     assert_noted(&notes, "21:1: supernodes", "left out");
     assert!(
@@ -171,7 +173,7 @@ fn wikimedia_s_file_means_what_it_meant() {
     );
 }
 
-/// Given, it would be served to clients that mean another registry.
+/// If set explicitly, it would also serve clients that want another registry.
 #[test]
 fn v1_s_default_mirror_stays_the_default() {
     for (remote, expected) in [
@@ -197,8 +199,9 @@ fn v1_s_default_mirror_stays_the_default() {
 
 #[test]
 fn rules_keep_their_order_and_all_they_say() {
-    let text = "proxies:\n- {regx: no-proxy, direct: true}\n- {regx: 'a \"b\" \\d: #{1,2}', redirect: 'new.example:5000'}\n- \
-                {regx: 0x10, use_https: true}\n";
+    let text =
+        "proxies:\n- {regx: no-proxy, direct: true}\n- {regx: 'a \"b\" \\d: #{1,2}', redirect: \
+         'new.example:5000'}\n- {regx: 0x10, use_https: true}\n";
     let config = config(&import("d.yml", text).unwrap().yaml);
     let rules: Vec<_> = config
         .rules
@@ -242,7 +245,7 @@ streamMode: false
 urlfilter: Signature
 dfget_flags: ["-s", "20M", "-n", "a,b", "--notbs", "--callsystem=com_ops", "--expiretime", "3m0s", "--what", "x", "--dfdaemon"]
 "#;
-    // Hosts are hijacked with a certificate only.
+    // Hijacking requires a certificate.
     let problems = lines(&import("d.yml", text).unwrap_err());
     assert_eq!(problems.len(), 1, "{problems:#?}");
     assert!(
@@ -265,10 +268,10 @@ dfget_flags: ["-s", "20M", "-n", "a,b", "--notbs", "--callsystem=com_ops", "--ex
     for (begins, contains) in [
         ("3:3: registry_mirror.insecure", "always checked"),
         ("5:3: registry_mirror.certs", "takes one file"),
-        ("6:3: registry_mirror.mirrors", "not a key"),
+        ("6:3: registry_mirror.mirrors", "not a known key"),
         (
             "9:11: hijack_https.hosts[0].regx",
-            "does not stand for one host",
+            "does not match exactly one host",
         ),
         ("13:1: dfpath", "left out"),
         ("14:1: localrepo", "cache.dir"),
@@ -277,7 +280,7 @@ dfget_flags: ["-s", "20M", "-n", "a,b", "--notbs", "--callsystem=com_ops", "--ex
         ("17:1: logConfig", "stderr"),
         ("18:1: streamMode", "streamed"),
         ("20:28: dfget_flags --node", "no supernode"),
-        ("20:41: dfget_flags --notbs", "registry is asked"),
+        ("20:41: dfget_flags --notbs", "falls back to the registry"),
         ("20:52: dfget_flags --callsystem", "left out"),
         ("20:76: dfget_flags --expiretime", "became cache.idle"),
         ("20:100: dfget_flags --what", "not a flag of dfget v1"),
@@ -309,8 +312,9 @@ fn parameters_that_v1_did_not_look_at_come_along_with_each_rule_for_the_swarm() 
 
 #[test]
 fn all_that_is_wrong_is_told_at_once_with_its_place() {
-    let text = "port: 99999\nproxies:\n- {regx: a, direct: perhaps}\n- {use_https: true}\n- x\ndfget_flags: [--port]\n\
-                supernodes: a\nport: 1\n";
+    let text =
+        "port: 99999\nproxies:\n- {regx: a, direct: perhaps}\n- {use_https: true}\n- x\n\
+         dfget_flags: [--port]\nsupernodes: a\nport: 1\n";
     let problems = lines(&import("d.yml", text).unwrap_err());
     for begins in [
         "d.yml:1:7: port: ",
@@ -332,11 +336,13 @@ fn all_that_is_wrong_is_told_at_once_with_its_place() {
     assert_eq!(problems.len(), 6, "{problems:#?}");
 }
 
-/// What the agent refuses of the result is told where v1's file says it, all of it at once.
+/// All problems in the result are reported at their positions in v1's file.
 #[test]
 fn what_the_agent_would_refuse_is_told_at_v1_s_key() {
-    let text = "registry_mirror: {remote: index.docker.io, certs: [/no.crt]}\nproxies:\n- regx: '('\n- {regx: a, redirect: \
-                'http://b'}\ncertpem: /no.pem\nhijack_https:\n  cert: /no.crt\n  key: /no.key\n  hosts: [{regx: a.org}]\n";
+    let text =
+        "registry_mirror: {remote: index.docker.io, certs: [/no.crt]}\nproxies:\n- regx: '('\n- \
+         {regx: a, redirect: 'http://b'}\ncertpem: /no.pem\nhijack_https:\n  cert: /no.crt\n  key: \
+         /no.key\n  hosts: [{regx: a.org}]\n";
     let mirror =
         |direct: &str| format!("registry_mirror: {{remote: 'https://a.org', direct: {direct}}}");
     for (direct, expected) in [

@@ -1,4 +1,4 @@
-//! Configurations, and the files that they name, as others write and save them.
+//! Configurations and referenced files in the spellings and encodings of other tools.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use darter_tracker::Role;
 
 use super::*;
 
-/// As Ansible, Kubernetes, systemd and people write them.
+/// The spellings of Ansible, Kubernetes, systemd and people.
 #[test]
 fn values_are_taken_in_the_spellings_of_others() {
     let text = r#"
@@ -48,7 +48,7 @@ piece_size: 1Mi
     assert_eq!(config.piece_size.piece_size(1 << 30).bytes(), 1 << 20);
 }
 
-/// Editors, PowerShell and files that were carried over from Windows.
+/// Such files come from editors, PowerShell and Windows.
 #[test]
 fn files_may_be_saved_in_any_unicode() {
     let files = Files::new();
@@ -75,7 +75,8 @@ fn files_may_be_saved_in_any_unicode() {
             file("key", &key),
         );
         let text = format!(
-            "{LOOPBACK}secret_file: {secret}\nhijack:\n  cert: {cert}\n  key: {key}\nnode:\n  zone: é\nregistries: {{a: {{ca_file: {cert}}}}}\n"
+            "{LOOPBACK}secret_file: {secret}\nhijack:\n  cert: {cert}\n  key: {key}\nnode:\n  \
+             zone: é\nregistries: {{a: {{ca_file: {cert}}}}}\n"
         );
         let problems = Config::load(Path::new(&file("yaml", &text)), std::iter::empty())
             .unwrap_err()
@@ -99,7 +100,7 @@ fn files_may_be_saved_in_any_unicode() {
     }
 }
 
-/// Modes that files of a Kubernetes Secret, of systemd's credentials and of an installation by hand have.
+/// The modes of a Kubernetes Secret, of systemd's credentials and of a manual installation.
 #[test]
 fn the_group_may_read_secrets_and_keys() {
     let files = Files::new();
@@ -118,7 +119,7 @@ fn the_group_may_read_secrets_and_keys() {
         );
         assert_eq!(config.secrets.len(), 1, "{mode:o}");
     }
-    // Who keeps a secret for a group of operators may let them write it.
+    // A secret may be writable by a group of operators.
     let secret = files.write("shared.secret", secret(), 0o660);
     assert_eq!(
         parse(&format!("{LOOPBACK}secret_file: {secret}"))
@@ -131,8 +132,12 @@ fn the_group_may_read_secrets_and_keys() {
 
 #[test]
 fn sources_may_be_written_without_their_only_key() {
-    let long = "discovery:\n- static: {addresses: ['10.77.0.1:8002']}\n- file: {path: /etc/peers}\n- http: {url: 'https://a/b'}\n- dns: {name: a.org}";
-    let short = "discovery:\n- static: [10.77.0.1:8002]\n- file: /etc/peers\n- http: https://a/b\n- dns: a.org";
+    let long =
+        "discovery:\n- static: {addresses: ['10.77.0.1:8002']}\n- file: {path: /etc/peers}\n- \
+         http: {url: 'https://a/b'}\n- dns: {name: a.org}";
+    let short =
+        "discovery:\n- static: [10.77.0.1:8002]\n- file: /etc/peers\n- http: https://a/b\n- dns: \
+         a.org";
     let sources = parse(short).unwrap().discovery;
     assert_eq!(
         (sources.len(), &sources),
@@ -158,7 +163,7 @@ fn sources_may_be_written_without_their_only_key() {
         (
             "discovery: [dns: 'a b']",
             "1:18: discovery[0].dns",
-            "not a name in DNS",
+            "not a DNS name",
         ),
         (
             "discovery: consul",
@@ -175,7 +180,7 @@ fn sources_may_be_written_without_their_only_key() {
     }
 }
 
-/// A secret without anybody to share it with is an agent that is alone without a word.
+/// Without the warning, an agent with a secret but no discovery would silently stay alone.
 #[test]
 fn an_agent_that_will_find_nobody_is_warned_about() {
     let files = Files::new();
@@ -202,7 +207,8 @@ fn an_agent_that_will_find_nobody_is_warned_about() {
     }
 }
 
-/// A repository's files are checked where none of the node's are; what is wrong by itself is found all the same.
+/// Files in a repository are checked without the node's files. Problems in the file itself are
+/// still found.
 #[test]
 fn files_of_another_machine_are_checked_without_it() {
     let files = Files::new();
@@ -239,19 +245,21 @@ registries: {a.org: {ca_file: /nowhere/ca.crt}}
             unseen
         })
     );
-    // An address of IPv6 needs no listeners to be named.
+    // An IPv6 address needs no explicit listeners.
     assert!(
         check("node: {advertise: '2001:db8::7'}\nsecret_file: /nowhere/secret")
             .0
             .is_ok()
     );
-    let given = "node: {advertise: '2001:db8::7'}\nsecret_file: /nowhere/secret\ngossip: {listen: 0.0.0.0:8002}";
+    let given =
+        "node: {advertise: '2001:db8::7'}\nsecret_file: /nowhere/secret\ngossip: {listen: \
+         0.0.0.0:8002}";
     let advice = check(given).0.unwrap_err().to_string();
     assert!(
         advice.contains("gossip.listen may be \"[::]:8002\""),
         "{advice}"
     );
-    // The node's own address is not looked for either.
+    // The node's own address is not detected either.
     assert!(check("secret_file: /nowhere/secret").0.is_ok());
     for (wrong, contains) in [
         ("verify: never", "8:9: verify: "),
