@@ -1,5 +1,5 @@
-//! The proxy over real loopback sockets: clients of every kind on one side, small registries on the other, stubs for
-//! the judgement on who may read what and for the swarm.
+//! Tests the proxy over real loopback sockets, between various clients and small registries. The
+//! swarm is a stub, and grants can be preloaded.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod blobs;

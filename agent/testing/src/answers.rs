@@ -1,4 +1,4 @@
-//! What right answers are made of, for tests that change one thing of them.
+//! Building blocks of correct responses, for tests that alter one detail.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256, Sha512};
 
 use crate::server::{Reply, Seen, reply};
 
-/// The digest of some bytes, as registries write it: `sha512`, or `sha256`.
+/// Returns the `sha512` or `sha256` digest of `bytes`, in registry format.
 pub fn digest(algorithm: &str, bytes: &[u8]) -> String {
     let digest = match algorithm {
         "sha512" => Digest::Sha512(Sha512::digest(bytes).into()),
@@ -18,7 +18,7 @@ pub fn digest(algorithm: &str, bytes: &[u8]) -> String {
     digest.to_string()
 }
 
-/// The manifest of an image with these layers.
+/// Returns the manifest of an image with these layers.
 pub fn manifest<'a>(layers: impl Iterator<Item = (&'a String, &'a Vec<u8>)>) -> Vec<u8> {
     let layer = |(digest, bytes): (&String, &Vec<u8>)| json!({"mediaType": OCI_LAYER, "digest": digest, "size": bytes.len()});
     let config = digest("sha256", b"{}");
@@ -31,12 +31,12 @@ pub fn manifest<'a>(layers: impl Iterator<Item = (&'a String, &'a Vec<u8>)>) -> 
     manifest.to_string().into_bytes()
 }
 
-/// Answers as servers do that know ranges.
+/// Responds like a server that supports ranges.
 pub fn serve(seen: &Seen, bytes: &[u8], headers: &[(&str, &str)]) -> Reply {
     Reply::Say(right(seen, bytes, headers))
 }
 
-/// The right answer, with further headers, or with another framing if they name one.
+/// Returns the correct response with additional headers, which may override its framing.
 pub fn right(seen: &Seen, bytes: &[u8], headers: &[(&str, &str)]) -> Vec<u8> {
     let (status, range, part) = part(seen, bytes);
     let range = range.iter().map(|range| ("content-range", range.as_str()));
@@ -50,7 +50,7 @@ pub fn right(seen: &Seen, bytes: &[u8], headers: &[(&str, &str)]) -> Vec<u8> {
     )
 }
 
-/// Status, `Content-Range` and bytes of the right answer.
+/// Returns the status, `Content-Range` and body of the correct response.
 pub fn part<'a>(seen: &Seen, bytes: &'a [u8]) -> (u16, Option<String>, &'a [u8]) {
     let length = bytes.len();
     match seen
@@ -69,7 +69,7 @@ pub fn part<'a>(seen: &Seen, bytes: &'a [u8]) -> (u16, Option<String>, &'a [u8])
     }
 }
 
-/// A reply as HEAD has it: the head alone.
+/// Removes the body from a response if the request was a HEAD.
 pub fn said(seen: &Seen, mut reply: Vec<u8>) -> Vec<u8> {
     if seen.method == "HEAD" {
         let end = reply

@@ -1,6 +1,7 @@
-//! Registries and file servers for tests, which say exactly the bytes that they are told to, right or wrong.
+//! Test registries and file servers that send scripted bytes, valid or not.
 //!
-//! [`Origin`] is the server, [`serve`] and its like are right answers, [`upstream`] is a client of the agent's that may talk to this machine.
+//! [`Origin`] is the server. [`serve`] and related functions build correct responses. [`upstream`]
+//! creates a registry client that may connect to this machine.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -18,17 +19,17 @@ use darter_upstream::dial::proxies::Proxies;
 use darter_upstream::{BlobOrigin, RegistryPolicy, Settings, Upstream};
 pub use server::{Origin, Reply, Seen, reply};
 
-/// An upstream that may talk to 127.0.0.1, and its counters.
+/// Returns a registry client that may connect to 127.0.0.1, and its metrics.
 pub fn upstream() -> (Arc<Upstream>, Arc<Metrics>) {
     upstream_with(&[("127.0.0.1", RegistryPolicy::default())])
 }
 
-/// The same, with what is said of hosts.
+/// Returns a registry client with these policies.
 pub fn upstream_with(policies: &[(&str, RegistryPolicy)]) -> (Arc<Upstream>, Arc<Metrics>) {
     upstream_through(Proxies::none(), policies)
 }
 
-/// The same behind proxies.
+/// Returns a registry client with these proxies and policies.
 pub fn upstream_through(
     proxies: Proxies,
     policies: &[(&str, RegistryPolicy)],
@@ -48,7 +49,7 @@ pub fn upstream_through(
     )
 }
 
-/// Where a blob is, and the headers of its client.
+/// Builds a blob request from a URL and a client's headers.
 pub fn origin(url: &str, headers: &[(&str, &str)]) -> BlobOrigin {
     let headers = headers
         .iter()

@@ -1,6 +1,6 @@
-//! An HTTP server for tests that says exactly the bytes it is told to, right or wrong, and remembers what it was asked.
+//! A test HTTP server that sends scripted bytes, valid or not, and records its requests.
 //!
-//! The crate's own tests and those of the agent as a whole share it, so it knows nothing of the agent.
+//! Both crate tests and system tests use it, so it has no knowledge of the agent.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -34,12 +34,12 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// A header's text.
+    /// Returns a header's value as text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 
-    /// The bytes that `Range` asks for, where it names both ends.
+    /// Returns the requested range. The header must give both ends.
     pub fn range(&self) -> Option<Range<usize>> {
         let (first, last) = self
             .header("range")?
@@ -49,30 +49,30 @@ impl Seen {
     }
 }
 
-/// What to do after a request.
+/// The server's reaction to a request.
 pub enum Reply {
-    /// Say this and wait for the next request.
+    /// Send this and wait for the next request.
     Say(Vec<u8>),
-    /// Say this and close.
+    /// Send this and close the connection.
     Close(Vec<u8>),
-    /// Say this and nothing more, without closing.
+    /// Send this and stall without closing.
     Hang(Vec<u8>),
-    /// Say this and reset the connection.
+    /// Send this and reset the connection.
     Reset(Vec<u8>),
-    /// Agree, and lead to this address from there on, as a proxy does after CONNECT.
+    /// Accept a CONNECT and tunnel to this address.
     Tunnel(SocketAddr),
-    /// Say this a few bytes at a time, with a pause after each, and wait for the next request.
+    /// Send this in small chunks with pauses, then wait for the next request.
     Dribble {
-        /// All of it.
+        /// The whole response.
         bytes: Vec<u8>,
-        /// So many at a time.
+        /// The size of a chunk.
         step: usize,
-        /// After each.
+        /// The pause after each chunk.
         pause: Duration,
     },
 }
 
-/// A reply with a length, unless `headers` name one or another framing.
+/// Builds a response. It adds a length unless `headers` already define the framing.
 pub fn reply(status: u16, headers: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
     let mut text = format!("HTTP/1.1 {status} Status\r\n");
     for (name, value) in headers {
@@ -88,23 +88,23 @@ pub fn reply(status: u16, headers: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
 
 /// A running server. Dropping it closes everything.
 pub struct Origin {
-    /// Where it listens.
+    /// The listen address.
     pub address: SocketAddr,
     seen: Arc<Mutex<Vec<Seen>>>,
     connections: Arc<AtomicUsize>,
     scheme: &'static str,
     tasks: JoinSet<()>,
-    /// Keeps the port from others when nobody listens any more.
+    /// Reserves the port after the server stops.
     _reserved: TcpSocket,
 }
 
 impl Origin {
-    /// Listens on a port of its own and answers as `handler` says.
+    /// Starts a server on a free port that responds with `handler`.
     pub async fn start(handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
         Self::start_at("127.0.0.1:0", None, handler).await
     }
 
-    /// The same at an address, with TLS where there is an acceptor.
+    /// Starts a server at `address`, with TLS if an acceptor is given.
     pub async fn start_at(
         address: &str,
         tls: Option<tokio_rustls::TlsAcceptor>,
@@ -123,7 +123,7 @@ impl Origin {
             let mut clients = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                // To reset the connection below whatever TLS there is.
+                // Keep the raw socket, to reset the connection underneath TLS.
                 let stream = stream.into_std().unwrap();
                 let socket = stream.try_clone().unwrap();
                 let stream = TcpStream::from_std(stream).unwrap();
@@ -151,7 +151,7 @@ impl Origin {
         }
     }
 
-    /// A URL on this server; `https` needs a name, which `localhost` is.
+    /// Returns a URL on this server. HTTPS needs a name, so it uses `localhost`.
     pub fn url(&self, path: &str) -> String {
         match self.scheme {
             "https" => format!("https://localhost:{}{path}", self.address.port()),
@@ -159,23 +159,23 @@ impl Origin {
         }
     }
 
-    /// All requests so far.
+    /// Returns all requests so far.
     pub fn seen(&self) -> Vec<Seen> {
         self.seen.lock().unwrap().clone()
     }
 
-    /// All connections so far.
+    /// Returns the number of connections so far.
     pub fn connections(&self) -> usize {
         self.connections.load(Ordering::SeqCst)
     }
 
-    /// Closes everything; the port refuses from now on, and nobody else gets it meanwhile.
+    /// Closes all connections. The port stays reserved and refuses new ones.
     pub async fn stop(&mut self) {
         self.tasks.shutdown().await;
     }
 }
 
-/// A socket at an address that may have several of ours.
+/// Binds a socket whose address can be shared with this server's other sockets.
 fn bound(address: SocketAddr) -> TcpSocket {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()
@@ -220,13 +220,13 @@ async fn answer(
             Reply::Tunnel(address) => {
                 let mut far = TcpStream::connect(address).await.unwrap();
                 let _ = say(&mut stream, b"HTTP/1.1 200 Connection established\r\n\r\n").await;
-                // Until either side is gone.
+                // Copy until either side disconnects.
                 let _ = tokio::io::copy_bidirectional(&mut stream, &mut far).await;
                 return;
             }
             Reply::Hang(bytes) => {
                 let _ = say(&mut stream, &bytes).await;
-                // Until the client closes.
+                // Wait until the client closes the connection.
                 let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
                 return;
             }
@@ -255,7 +255,7 @@ async fn dribble(
     Ok(())
 }
 
-/// The next request; none if the client closes instead.
+/// Reads the next request, or returns `None` if the client closes the connection.
 async fn receive(stream: &mut (impl AsyncBufRead + Unpin), connection: usize) -> Option<Seen> {
     let first = line(stream).await?;
     let mut words = first.split(' ');
@@ -292,7 +292,7 @@ async fn receive(stream: &mut (impl AsyncBufRead + Unpin), connection: usize) ->
     })
 }
 
-/// A line without its end.
+/// Reads a line without its terminator.
 async fn line(stream: &mut (impl AsyncBufRead + Unpin)) -> Option<String> {
     let mut line = String::new();
     stream.read_line(&mut line).await.ok()?;

@@ -1,4 +1,5 @@
-//! Rights, against a registry that counts what it is asked. No test waits for time to pass: the clock is moved.
+//! Authorization against a registry that counts requests. The tests advance the clock instead of
+//! sleeping.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -17,7 +18,7 @@ use super::*;
 const BLOB: &[u8] = b"0123456789";
 const LENGTH: u64 = BLOB.len() as u64;
 const ALICE: &[(&str, &str)] = &[("authorization", "Basic alice")];
-/// Why somebody may not have a blob.
+/// The body of a refusal.
 const NO_IN_WORDS: &[u8] = br#"{"errors":[{"code":"DENIED","message":"ask alice"}]}"#;
 const BOB: &[(&str, &str)] = &[("authorization", "Basic bob")];
 const NOBODY: &[(&str, &str)] = &[];
@@ -90,7 +91,7 @@ impl Front {
     }
 }
 
-/// A registry that knows alice.
+/// A registry that accepts only alice.
 fn alices(seen: &Seen) -> Reply {
     match seen.header("authorization") {
         Some("Basic alice") => serve(seen, BLOB, &[("etag", "\"e\"")]),
@@ -111,7 +112,8 @@ fn alices(seen: &Seen) -> Reply {
     }
 }
 
-/// An authorizer in front of [`alices`], which answers with another status than 200 as soon as it is told to.
+/// Starts an authorizer in front of [`alices`]. Storing a status other than 200 overrides the
+/// registry's responses.
 async fn moody() -> (Front, Arc<AtomicU16>) {
     let status = Arc::new(AtomicU16::new(200));
     let says = status.clone();
@@ -138,7 +140,7 @@ fn refused(verdict: Verdict) -> Response<Bytes> {
     }
 }
 
-/// Moves the clock. The registry answers over real sockets, so time stands still only while it is moved.
+/// Advances the clock. It is paused only for that moment, because the registry uses real sockets.
 async fn pass(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
@@ -178,7 +180,7 @@ async fn each_client_gets_what_the_registry_would_give_it() {
             401
         );
     }
-    // One question each: yes and no are kept. A no is asked for in words.
+    // One check each, because grants and refusals are cached. A refusal adds a GET for its body.
     let asked = |method| {
         front
             .registry
@@ -188,7 +190,7 @@ async fn each_client_gets_what_the_registry_would_give_it() {
             .count()
     };
     assert_eq!((asked("HEAD"), asked("GET")), (4, 3));
-    // Another blob or repository is another question.
+    // Another blob or repository needs its own check.
     front.ask(ALICE, "a", 'e').await;
     front.ask(ALICE, "b", 'd').await;
     assert_eq!(front.questions(), 9);
@@ -202,7 +204,7 @@ async fn a_hundred_clients_ask_one_question() {
     assert_eq!(front.questions(), 1);
     assert!(front.authorizer.asking.is_empty());
 
-    // Also where the answer is none that is kept.
+    // Requests are also coalesced when the result is not cached.
     let front = Front::start(WhenRegistryDown::Seen, |_| Reply::Say(reply(500, &[], b""))).await;
     for verdict in join_all((0..100).map(|_| front.ask(ALICE, "a", 'd'))).await {
         assert!(matches!(verdict, Verdict::Unavailable(_)), "{verdict:?}");
@@ -229,12 +231,12 @@ async fn a_blob_that_is_missing_is_asked_for_once_in_five_seconds() {
         assert_eq!(refused(front.ask(ALICE, "a", 'd').await).status(), 404);
     }
     assert_eq!(questions(), 1);
-    // Another client, blob or repository is another question.
+    // Another client, blob or repository needs its own check.
     for (who, name, letter) in [(BOB, "a", 'd'), (ALICE, "b", 'd'), (ALICE, "a", 'e')] {
         refused(front.ask(who, name, letter).await);
     }
     assert_eq!(questions(), 4);
-    // Who has pushed it and asks for the manifest need not wait; who only asks for the blob waits this long.
+    // After a push, the manifest grants the blob at once. Otherwise the refusal must expire first.
     status.store(200, Ordering::SeqCst);
     front.show_manifest(ALICE, "a", 'e', LENGTH);
     assert_eq!(granted(&front.ask(ALICE, "a", 'e').await), LENGTH);
@@ -245,7 +247,7 @@ async fn a_blob_that_is_missing_is_asked_for_once_in_five_seconds() {
     assert_eq!(questions(), 5);
 }
 
-/// Nexus fetches the layer before it answers a HEAD, too.
+/// Nexus fetches the layer even before it answers a HEAD.
 #[tokio::test]
 async fn a_registry_that_fetches_first_is_not_waited_for_by_whom_it_let_in() {
     for policy in [WhenRegistryDown::Seen, WhenRegistryDown::Deny] {
@@ -259,7 +261,7 @@ async fn a_registry_that_fetches_first_is_not_waited_for_by_whom_it_let_in() {
                 () = tokio::task::yield_now() => {}
             }
         }
-        // From here on nothing can come: the clock jumps to the next timer.
+        // No more data will arrive, so the clock can jump to the next timer.
         tokio::time::pause();
         let (began, verdict) = (Instant::now(), asking.await);
         assert!(
@@ -289,7 +291,7 @@ async fn a_right_that_was_revoked_ends_within_a_minute() {
     assert_eq!(refused(front.ask(ALICE, "a", 'd').await).status(), 403);
     assert_eq!(refused(front.ask(ALICE, "a", 'e').await).status(), 403);
     assert_eq!(front.questions(), 5);
-    // A no ends sooner.
+    // A refusal expires sooner.
     status.store(200, Ordering::SeqCst);
     pass(NO - Duration::from_secs(1)).await;
     refused(front.ask(ALICE, "a", 'd').await);
@@ -317,7 +319,7 @@ async fn a_manifest_speaks_for_its_blobs_to_whom_it_was_given() {
     ] {
         assert_eq!(headers[name], value);
     }
-    // Not in another repository, not for another blob, not for another client, not with a query that may be a key.
+    // The grant does not cover another repository, blob or client, or a URL with a query.
     refused(front.ask(BOB, "b", 'd').await);
     refused(front.ask(BOB, "a", 'e').await);
     refused(front.ask(NOBODY, "a", 'd').await);
@@ -329,7 +331,7 @@ async fn a_manifest_speaks_for_its_blobs_to_whom_it_was_given() {
             .blob(&origin(&url, BOB), &front.repository("a"), &digest('d'))
             .await,
     );
-    // What the registry says about a length outlives what a manifest claims.
+    // The registry's length takes precedence over the manifest's.
     granted(&front.ask(ALICE, "a", 'd').await);
     front.show_manifest(BOB, "a", 'd', 77);
     assert_eq!(granted(&front.ask(BOB, "a", 'd').await), LENGTH);
@@ -353,7 +355,7 @@ async fn when_the_registry_is_down_the_policy_decides() {
             (ALICE, "b", 'e', seen),
             (BOB, "a", 'd', unseen),
             (NOBODY, "a", 'd', unseen),
-            // Nobody ever said that this repository has that blob.
+            // This blob was never seen in this repository.
             (ALICE, "b", 'd', false),
             (ALICE, "a", 'f', false),
         ] {
@@ -394,7 +396,7 @@ async fn a_registry_with_trouble_is_down_and_one_that_refuses_is_not() {
             Verdict::Unavailable(_)
         ));
     }
-    // One that limits the rate has not said no. Who was not let in before gets its own words.
+    // A rate limit is not a refusal. A client that was never accepted gets the registry's response.
     status.store(429, Ordering::SeqCst);
     pass(Duration::from_secs(9)).await;
     assert_eq!(granted(&front.ask(ALICE, "a", 'd').await), LENGTH);
@@ -412,7 +414,7 @@ async fn a_registry_with_trouble_is_down_and_one_that_refuses_is_not() {
         (answer.status().as_u16(), &answer.headers()["retry-after"]),
         (429, &"9".parse().unwrap())
     );
-    // Until then nobody asks it with his credentials.
+    // No request uses these credentials during the backoff.
     let questions = front.questions();
     assert!(matches!(
         front.ask(BOB, "a", 'e').await,
@@ -420,7 +422,7 @@ async fn a_registry_with_trouble_is_down_and_one_that_refuses_is_not() {
     ));
     assert_eq!(front.questions(), questions);
     pass(Duration::from_secs(9)).await;
-    // Who is refused is no longer one that was seen.
+    // A refused client no longer counts as seen.
     status.store(403, Ordering::SeqCst);
     pass(NO).await;
     refused(front.ask(ALICE, "a", 'd').await);
@@ -435,7 +437,7 @@ async fn a_registry_with_trouble_is_down_and_one_that_refuses_is_not() {
 #[tokio::test]
 async fn what_the_agent_will_not_ask_is_not_a_registry_that_is_down() {
     let registry = Origin::start(alices).await;
-    // Nobody has configured that the registry is on this machine.
+    // The loopback registry is not configured, so the dial filter refuses it.
     let authorizer = Authorizer::new(upstream_with(&[]).0, WhenRegistryDown::Allow);
     let repository = Repository {
         registry: registry.url(""),
@@ -473,7 +475,7 @@ async fn registries_that_do_not_answer_head_are_asked_for_one_byte() {
         assert_eq!(granted(&front.ask(ALICE, "a", 'd').await), LENGTH);
         assert_eq!(front.registry.seen()[1].header("range"), Some("bytes=0-0"));
     }
-    // A URL that was signed for GET; credentials stay at home.
+    // A URL that is signed for GET. The credentials stay with the registry.
     let store = Origin::start(|seen| match seen.method.as_str() {
         "HEAD" => Reply::Say(reply(403, &[("content-length", "0")], b"")),
         _ => serve(seen, BLOB, &[]),
@@ -514,7 +516,7 @@ async fn what_has_no_length_or_another_content_passes_through() {
         let front =
             Front::start(WhenRegistryDown::Seen, move |_| Reply::Close(bytes.clone())).await;
         let verdict = front.ask(ALICE, "a", 'd').await;
-        // A length that is no number does not even get past the HTTP client.
+        // The HTTP client already rejects a non-numeric length.
         let broken = headers[0].1 == "ten" && matches!(verdict, Verdict::Unavailable(_));
         assert!(
             broken || matches!(verdict, Verdict::PassThrough),

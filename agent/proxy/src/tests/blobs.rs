@@ -1,4 +1,4 @@
-//! Blobs: which bytes with which status, who may have them, and what happens when the swarm fails.
+//! Blob responses: status and content, authorization, and swarm failures.
 
 use std::sync::Mutex;
 
@@ -18,7 +18,7 @@ use super::support::{
     request,
 };
 
-/// Where the blob is that the registry has.
+/// Returns the path of the registry's blob.
 fn hello_path() -> String {
     format!(
         "/v2/library/busybox/blobs/{}",
@@ -35,7 +35,7 @@ async fn a_blob_is_answered_as_the_registry_would() {
     }
     .start()
     .await;
-    // The right to it is known by these names.
+    // Grants are keyed by these names.
     proxy.grant("http://registry.example:80", "library/busybox", &[]);
     let digest = BLOB.to_string();
     for (range, status, content_range, bytes) in [
@@ -155,7 +155,7 @@ async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
         (3, 2 + 600 + 3)
     );
 
-    // One that is left is an ordinary part.
+    // A single remaining range gets an ordinary partial response.
     let (head, body) = proxy
         .get(&blob_path(), &[("range", "bytes=0-1,1500-")])
         .await;
@@ -173,7 +173,7 @@ async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
         416
     );
 
-    // The registry could answer with a redirect, which who asks for several does not follow.
+    // The registry might redirect, which multi-range clients do not follow.
     let many = format!("bytes={}", vec!["0-0"; 300].join(","));
     assert_eq!(
         proxy.get(&blob_path(), &[("range", &many)]).await.0.status,
@@ -203,7 +203,7 @@ async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
     assert!(registry.take().is_empty());
 }
 
-// S20: the swarm is not even asked where the registry would refuse.
+// S20: the swarm is not queried if the registry refuses the client.
 #[tokio::test]
 async fn a_refused_client_gets_the_registrys_own_words() {
     const BEARER: &str = "Bearer realm=\"https://auth.example/token\"";
@@ -272,7 +272,7 @@ async fn blobs_without_length_or_bytes_pass_through() {
                 .eq(["HEAD", "GET"])
         );
         assert!(seen.iter().all(|seen| seen.path == hello_path() && seen.headers["host"] == "registry.example"));
-        // What has another digest is never whole.
+        // Content with the wrong digest never succeeds.
         assert_eq!(proxy.get(&blob_path(), &[]).await.0.status, 502);
         assert_eq!((proxy.opened(), registry.take().len()), (0, 2));
     }
@@ -304,7 +304,7 @@ async fn the_registry_delivers_when_the_swarm_does_not_begin() {
     }
 }
 
-/// stargz takes a 206 for "this URL has the blob", and fails on a redirect that comes later.
+/// stargz takes a 206 to mean that this URL has the blob, and fails on a later redirect.
 #[tokio::test]
 async fn a_part_comes_without_a_redirect_also_from_the_registry() {
     let storage = Registry::start(None, |seen| {
@@ -343,7 +343,7 @@ async fn a_part_comes_without_a_redirect_also_from_the_registry() {
     assert_eq!(asked, ["bytes=0-1", "bytes=1498-1499"]);
 }
 
-// The registry's own answer would be the wrong bytes, unchecked.
+// A fallback to the registry would send the wrong bytes unchecked.
 #[tokio::test]
 async fn the_registry_does_not_deliver_what_is_known_to_be_wrong() {
     let registry = Registry::start(None, hello).await;

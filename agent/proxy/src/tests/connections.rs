@@ -1,4 +1,4 @@
-//! Connections: limits, patience, TLS on the listener, and how it all ends.
+//! Connections: limits, timeouts, TLS on the listener, and shutdown.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use super::support::{
 };
 use crate::{Proxy, ProxyError, Settings};
 
-/// Sends bytes as they are and reads until the proxy closes.
+/// Sends raw bytes and reads until the proxy closes the connection.
 async fn raw(stream: &mut TcpStream, bytes: &[u8]) -> String {
     stream.write_all(bytes).await.unwrap();
     let mut heard = Vec::new();
-    // A reset counts as an end; what came before it is what matters.
+    // Treat a reset as the end. Only the data before it matters.
     let _ = timeout(PATIENCE, stream.read_to_end(&mut heard))
         .await
         .unwrap();
@@ -103,7 +103,7 @@ async fn a_client_that_stops_in_its_request_is_given_up() {
     );
 }
 
-/// And the registry's connection with it.
+/// The connection to the registry closes too.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_reads_nothing_is_given_up_at_last() {
     const LENGTH: usize = 64 << 20;
@@ -118,7 +118,7 @@ async fn a_client_that_reads_nothing_is_given_up_at_last() {
         .await
         .unwrap();
     tokio::time::sleep(Duration::from_secs(20 * 60)).await;
-    // Container runtimes come back to a layer after minutes.
+    // Container runtimes may pause a layer for minutes.
     let mut some = vec![0; LENGTH / 4];
     stops.read_exact(&mut some).await.unwrap();
     tokio::time::sleep(Duration::from_secs(31 * 60)).await;

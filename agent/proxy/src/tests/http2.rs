@@ -1,4 +1,4 @@
-//! HTTP/2 inside a tunnel: how a connection ends. What requests may be is in the corpus of `tests/system`.
+//! How HTTP/2 connections in a tunnel end. The corpus in `tests/system` covers request validation.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use super::support::{
 };
 use crate::hijack::HijackSettings;
 
-/// A proxy that ends the TLS of `a.example`.
+/// Sets up a proxy that hijacks `a.example`.
 fn hijacking(registry: &Registry, ca: &TestCa) -> Setup {
     let mut setup = Setup::of(registry);
     setup.settings.hijack = Some(HijackSettings {
@@ -44,7 +44,7 @@ async fn tls(proxy: &Running, ca: &TestCa) -> TlsStream<TcpStream> {
 
 type Sender = SendRequest<Empty<Bytes>>;
 
-/// A client, and the end of its connection.
+/// Returns a client, and a task that completes when its connection ends.
 async fn client(proxy: &Running, ca: &TestCa) -> (Sender, JoinHandle<Result<(), hyper::Error>>) {
     let io = TokioIo::new(tls(proxy, ca).await);
     let (sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
@@ -71,7 +71,7 @@ async fn a_stop_lets_answers_finish_and_takes_no_more_requests() {
         .into_body();
     body.frame().await.unwrap().unwrap();
     proxy.stop.cancel();
-    // As soon as the client has been told, it sends no more over this connection.
+    // Once notified, the client sends no more requests on this connection.
     let refused = async {
         while sender.send_request(get("/v2/")).await.is_ok() {
             tokio::task::yield_now().await;
@@ -110,7 +110,7 @@ async fn a_stop_cuts_what_does_not_finish() {
         start.elapsed()
     );
     assert!(answer.into_body().collect().await.is_err());
-    // Nobody is left who could take it.
+    // The body's receiver has been dropped.
     timeout(PATIENCE, give.closed()).await.unwrap();
 }
 

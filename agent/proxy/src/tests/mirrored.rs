@@ -1,4 +1,4 @@
-//! Whom a mirrored request reaches, and what the client is told of other places.
+//! Mirror requests: which registry they reach, and how URLs in responses are rewritten.
 
 use darter_config::WhenRegistryDown;
 use darter_testing::{Reply, Seen, reply};
@@ -11,11 +11,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::support::{Registry, Running, Setup, blob_path};
 use crate::mirror::MirrorSettings;
 
-/// What the registries are told to answer with: status and `Location` of each hop, the next first. The header is one that holds no
-/// credentials, so that clients share connections to the registry.
+/// The header that scripts a registry's responses: the status and `Location` of each hop, in order.
+/// It does not count as a credential, so clients share connections to the registry.
 const HOPS: &str = "x-request-id";
 
-/// Redirects as it is told to, and asks for a password at somebody else's at the end.
+/// Redirects as scripted, then sends a challenge with b.example as its token server.
 fn redirecting(seen: &Seen) -> Reply {
     let link = ("link", "</v2/p/x/tags/list?last=1&n=1>; rel=\"next\"");
     let hop = seen
@@ -41,7 +41,8 @@ fn redirecting(seen: &Seen) -> Reply {
     })
 }
 
-/// Registries a.example and b.example. The latter is also at another port of the first.
+/// Starts the registries a.example and b.example. The latter also serves another port of the
+/// former.
 async fn two() -> (Registry, Registry) {
     (
         Registry::start(None, redirecting).await,
@@ -49,7 +50,8 @@ async fn two() -> (Registry, Registry) {
     )
 }
 
-/// An agent that mirrors b.example where it is asked for no other; `chosen` by its operator, or else by default.
+/// Starts an agent whose default remote is b.example. `chosen` means that the operator set it
+/// explicitly.
 async fn agent(a: &Registry, b: &Registry, chosen: bool) -> Running {
     let mut setup = Setup::of(b);
     let via = ["a.example", "b.example"].map(|host| {
@@ -121,8 +123,8 @@ async fn what_a_registry_names_keeps_its_name() {
     assert_eq!((a.take().len(), b.take().len()), (9, 0));
 }
 
-/// A client that follows redirects as containerd and Go do: its credentials stay with the host that they were sent to. Tells how often
-/// it has asked the agent.
+/// Follows redirects like containerd and Go, sending credentials only to the original host. Returns
+/// the number of requests to the agent.
 async fn follow(
     proxy: &Running,
     path: String,
@@ -253,7 +255,7 @@ async fn no_registry_sees_credentials_of_another() {
     }
 }
 
-/// Wants a password for everything.
+/// Requires a password for every request.
 fn locked(seen: &Seen) -> Reply {
     Reply::Say(match seen.header("authorization") {
         Some(_) => reply(200, &[], b""),
@@ -261,7 +263,7 @@ fn locked(seen: &Seen) -> Reply {
     })
 }
 
-/// Wants a token for what it is asked for.
+/// Requires a token scoped to the requested path.
 fn tokens(seen: &Seen) -> Reply {
     let challenge = format!("{TOKENS},scope=\"repository:{}:pull\"", seen.path);
     Reply::Say(reply(401, &[("www-authenticate", &challenge)], b""))
@@ -299,7 +301,7 @@ async fn while_a_registry_is_down_clients_are_asked_as_it_asked_them() {
             Status::SERVICE_UNAVAILABLE,
             None,
         ),
-        // Of another repository than the one that the registry was asked for.
+        // The blob is in a different repository from the one in the original challenge.
         (
             tokens,
             WhenRegistryDown::Seen,
@@ -307,7 +309,7 @@ async fn while_a_registry_is_down_clients_are_asked_as_it_asked_them() {
             Status::UNAUTHORIZED,
             Some(TOKENS),
         ),
-        // Nobody needs a token, and its server may be down as well.
+        // No client needs a token, and the token server may be down too.
         (
             tokens,
             WhenRegistryDown::Allow,

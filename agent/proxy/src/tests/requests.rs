@@ -1,4 +1,5 @@
-//! Which registry a request goes to, and that what is not the swarm's arrives untouched.
+//! Routing of requests to registries, and unchanged forwarding of those that the swarm does not
+//! serve.
 
 use bytes::Bytes;
 use darter_config::Rule;
@@ -57,7 +58,7 @@ async fn absolute_urls_are_proxied() {
     assert!(registry.take().is_empty());
 }
 
-/// Ten clients at once, twice, and one with other rights.
+/// Two rounds of ten identical clients, plus one with other credentials.
 #[tokio::test]
 async fn equal_questions_for_tags_and_tokens_are_asked_once() {
     let (registry, proxy) = mirrored().await;
@@ -66,7 +67,7 @@ async fn equal_questions_for_tags_and_tokens_are_asked_once() {
         ("GET", "http://registry.example/v2/a/b/manifests/latest", 2),
         ("HEAD", "http://registry.example/v2/a/b/manifests/latest", 2),
         ("GET", token, 2),
-        // Others may have side effects, or differ in what the agent does not know of.
+        // Other requests may have side effects, or differ in ways that the agent cannot see.
         ("GET", "http://registry.example/v2/a/b/tags/list", 11),
         ("POST", token, 11),
     ] {
@@ -93,7 +94,7 @@ async fn equal_questions_for_tags_and_tokens_are_asked_once() {
     }
 }
 
-/// Whoever asks, and whatever for.
+/// The backoff applies to all clients and paths.
 #[tokio::test]
 async fn a_registry_that_asks_for_patience_is_left_alone() {
     let registry = Registry::start(None, |_| {
@@ -126,7 +127,7 @@ async fn a_registry_that_asks_for_patience_is_left_alone() {
 async fn a_dead_registry_is_503() {
     let registry = Registry::start(None, hello).await;
     let mut setup = Setup::of(&registry);
-    // A port that was free a moment ago: nothing listens there.
+    // This port was free a moment ago, so nothing listens on it.
     let free = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()
@@ -289,7 +290,7 @@ async fn a_malformed_digest_is_refused_as_the_specification_says() {
     assert_eq!(proxy.metrics.client_refusals.get(), 4);
 }
 
-// S28: what could be read in two ways is left to the registry, byte for byte.
+// S28: ambiguous paths go to the registry, byte for byte.
 #[tokio::test]
 async fn everything_else_passes_untouched() {
     let (registry, proxy) = mirrored().await;

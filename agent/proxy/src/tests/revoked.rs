@@ -1,4 +1,4 @@
-//! A right that ends while the blob is in the cache: nobody reads a byte of it once a minute has passed.
+//! Revocation of access to a cached blob: after a minute, the client cannot read a single byte.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use http::StatusCode;
 
 use super::support::{Registry, Setup, blob_bytes, blob_path, pass};
 
-/// How long a yes holds.
+/// Lifetime of a grant.
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
@@ -63,7 +63,7 @@ async fn who_was_revoked_gets_nothing_after_a_minute() {
         );
     }
     assert_eq!(proxy.opened(), opened, "not even begun");
-    // Of somebody else it says nothing.
+    // Other clients are unaffected.
     assert_eq!(
         get("Basic carol", None).await,
         (StatusCode::OK, blob_bytes().into())

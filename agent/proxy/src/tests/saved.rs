@@ -1,4 +1,5 @@
-//! Certificates and keys as people have them in files: what `config check` takes, the proxy shows.
+//! Certificates and keys in common file formats. The proxy must serve any that `config check`
+//! accepts.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +21,8 @@ fn pem(label: &str, der: &[u8]) -> String {
     )
 }
 
-/// A key as `openssl ecparam -genkey` writes it: parameters, then what PKCS #8 has around it taken off.
+/// Formats a key like `openssl ecparam -genkey`: the parameters, then the key without its PKCS #8
+/// wrapper.
 fn of_ecparam(pkcs8: &[u8]) -> String {
     // The key begins with its version, 1, in a sequence whose length takes one byte.
     let version = pkcs8
@@ -31,7 +33,8 @@ fn of_ecparam(pkcs8: &[u8]) -> String {
     pem("EC PARAMETERS", &prime256v1) + &pem("EC PRIVATE KEY", &pkcs8[version..])
 }
 
-/// The configuration with these files for the listener and for tunnels, which may be one.
+/// Returns a configuration with these files for both the listener and hijacking. They may have the
+/// same content.
 fn config(dir: &TempDir, certificate: &[u8], key: &[u8]) -> Config {
     let [cert_file, key_file] = [("a.crt", certificate), ("a.key", key)].map(|(name, bytes)| {
         let path = dir.path().join(name);

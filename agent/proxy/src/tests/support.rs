@@ -1,4 +1,4 @@
-//! What the tests are made of.
+//! Test fixtures.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,20 +43,20 @@ use crate::tags::{TagHomes, TagTtls};
 use crate::tls::Pair;
 use crate::{Port, Proxy, Settings};
 
-/// How long a test waits for anything.
+/// The timeout for every wait in a test.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Moves the clock. Sockets are real, so time stands still only while it is moved.
+/// Advances the clock. It is paused only for that moment, because the sockets are real.
 pub(super) async fn pass(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
 }
 
-/// The type of an image's manifest.
+/// The media type of an image manifest.
 pub(super) const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// A mirror of one registry, and nothing else.
+/// Returns the settings for a plain mirror of one registry.
 pub(super) fn mirror_of(registry: String) -> Settings {
     Settings {
         tls: None,
@@ -78,7 +78,7 @@ pub(super) fn mirror_of(registry: String) -> Settings {
     }
 }
 
-/// What the blob is asked for by; its bytes have another digest, which nobody looks at here.
+/// The blob's name. It is not the real digest of the bytes, which these tests do not verify.
 pub(super) const BLOB: Digest = Digest::Sha256([1; 32]);
 
 pub(super) fn blob_path() -> String {
@@ -90,7 +90,7 @@ pub(super) fn manifest() -> String {
     format!(r#"{{"layers":[{{"digest":"{BLOB}","size":{BLOB_LENGTH}}}]}}"#)
 }
 
-/// A registry that tells what it was asked since it told that last.
+/// A registry that reports the requests received since the last call.
 pub(super) struct Registry {
     pub(super) server: Origin,
     told: AtomicUsize,
@@ -99,10 +99,10 @@ pub(super) struct Registry {
 /// A request with this header is answered after a second.
 pub(super) const LATE: &str = "x-late";
 
-/// What the registry says to everything.
+/// The body of every registry response.
 pub(super) const HELLO: &[u8] = b"from the registry";
 
-/// Answers everything with its own name.
+/// Answers every request with a response that identifies the registry.
 pub(super) fn hello(seen: &Seen) -> Reply {
     let bytes = answer(seen, 200, &[("x-from", "registry")], HELLO);
     match seen.header(LATE) {
@@ -115,7 +115,7 @@ pub(super) fn hello(seen: &Seen) -> Reply {
     }
 }
 
-/// A reply, of which a HEAD is told all but the body.
+/// Builds a response, omitting the body for a HEAD.
 pub(super) fn answer(seen: &Seen, status: u16, headers: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
     let mut bytes = reply(status, headers, body);
     if seen.method == "HEAD" {
@@ -159,7 +159,7 @@ impl Registry {
             .collect()
     }
 
-    /// The one request that came.
+    /// Returns the only new request.
     pub(super) fn one(&self) -> Seen {
         let mut seen = self.take();
         assert_eq!(seen.len(), 1, "{seen:?}");
@@ -167,7 +167,7 @@ impl Registry {
     }
 }
 
-/// A request that comes by way of a proxy has its whole URL in its first line.
+/// Extracts the path. A proxied request has an absolute URL in its request line.
 fn path(asked: &str) -> String {
     let path = asked
         .strip_prefix("http://")
@@ -175,7 +175,7 @@ fn path(asked: &str) -> String {
     path.unwrap_or(asked).to_owned()
 }
 
-/// Serves as the forward proxy that the agent's environment names: so each host outside can be at an address of this machine.
+/// Runs the agent's forward proxy, which maps external host names to local addresses.
 async fn outside(listener: TcpListener, hosts: BTreeMap<String, SocketAddr>) {
     let hosts = Arc::new(hosts);
     let mut connections = JoinSet::new();
@@ -184,7 +184,7 @@ async fn outside(listener: TcpListener, hosts: BTreeMap<String, SocketAddr>) {
     }
 }
 
-/// Leads a connection to the host of its first request, and drops it where there is nobody.
+/// Connects a client to the host of its first request, or drops it if that is unavailable.
 async fn lead(mut near: TcpStream, hosts: Arc<BTreeMap<String, SocketAddr>>) -> Option<()> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -205,7 +205,7 @@ async fn lead(mut near: TcpStream, hosts: Arc<BTreeMap<String, SocketAddr>>) -> 
     Some(())
 }
 
-/// One exchange over a fresh connection.
+/// Sends one request over a fresh connection.
 pub(super) async fn exchange<I, B>(
     io: I,
     request: Request<B>,
@@ -243,7 +243,7 @@ pub(super) fn trusting(certificates: &[&CertificateDer<'static>]) -> RootCertSto
     roots
 }
 
-/// A CA, and certificates out of it.
+/// A CA that issues test certificates.
 pub(super) struct TestCa {
     pub(super) pair: Pair,
     issuer: Issuer<'static, KeyPair>,
@@ -282,25 +282,25 @@ impl TestCa {
     }
 }
 
-/// What the swarm does with the next blobs.
+/// The behaviour of the stub swarm.
 pub(super) enum Swarm {
-    /// Gives the bytes of [`BLOB`].
+    /// Serves the bytes of [`BLOB`].
     Gives,
-    /// Cannot even begin.
+    /// Fails to open the blob.
     FailsToOpen,
-    /// Fails instead of the first byte.
+    /// Fails before the first byte.
     FailsAtFirst,
-    /// Ends instead of giving the first byte.
+    /// Ends before the first byte.
     EndsAtFirst,
-    /// Finds that the bytes do not match the digest before it gives any.
+    /// Reports a digest mismatch before the first byte.
     IsWrong,
-    /// Has these, until it has not.
+    /// Serves these blobs until the flag is set.
     Images(BTreeMap<Digest, Bytes>, AtomicBool),
-    /// Gives what the test sends.
+    /// Serves the chunks that the test sends.
     Waits(Mutex<Option<mpsc::Receiver<Result<Bytes, PullError>>>>),
 }
 
-/// The blob that the swarm has, whatever it is asked for.
+/// The length of the blob that the swarm serves for any request.
 pub(super) const BLOB_LENGTH: u64 = 1500;
 
 pub(super) fn blob_bytes() -> Vec<u8> {
@@ -366,7 +366,7 @@ impl Blobs for TestBlobs {
     fn keep(self: Arc<Self>, _: TaskId, _: Bytes) {}
 }
 
-/// A proxy that runs.
+/// A running proxy.
 pub(super) struct Running {
     pub(super) address: SocketAddr,
     pub(super) proxy: Arc<Proxy>,
@@ -377,14 +377,14 @@ pub(super) struct Running {
     outside: Arc<AbortOnDropHandle<()>>,
 }
 
-/// What a proxy is made of, to be changed before it starts.
+/// A proxy's setup, which tests adjust before starting it.
 pub(super) struct Setup {
     pub(super) listen: &'static str,
     pub(super) settings: Settings,
-    /// Where each host outside is on this machine, by `host:port`.
+    /// The local address of each external host, by `host:port`.
     pub(super) hosts: BTreeMap<String, SocketAddr>,
     pub(super) policies: Vec<(&'static str, RegistryPolicy)>,
-    /// Whether everybody may have the blob without a question to its registry.
+    /// Whether a grant for the blob is preloaded, so the registry is not asked.
     pub(super) granted: bool,
     pub(super) swarm: Swarm,
     pub(super) tags: Option<(TagTtls, Arc<dyn TagHomes>)>,
@@ -406,7 +406,7 @@ impl Setup {
         }
     }
 
-    /// Starts with a swarm that has given the first 500 bytes, and then gives what the test sends.
+    /// Starts with a swarm that sends 500 bytes, followed by the chunks that the test sends.
     pub(super) async fn start_slow(mut self) -> (Running, mpsc::Sender<Result<Bytes, PullError>>) {
         let (give, given) = mpsc::channel(1);
         give.send(Ok(Bytes::from(vec![1; 500]))).await.unwrap();
@@ -462,7 +462,7 @@ impl Setup {
     }
 }
 
-/// A registry, and its mirror.
+/// Starts a registry and its mirror.
 pub(super) async fn mirrored() -> (Registry, Running) {
     let registry = Registry::start(None, hello).await;
     let proxy = Setup::of(&registry).start().await;
@@ -470,7 +470,7 @@ pub(super) async fn mirrored() -> (Registry, Running) {
 }
 
 impl Running {
-    /// Has the registry give a client a manifest that lists the blob.
+    /// Grants a client the blob, as if the registry had served it a manifest.
     pub(super) fn grant(&self, registry: &str, repository: &str, client: &[(&str, &str)]) {
         let repository = Repository {
             registry: registry.to_owned(),
@@ -482,7 +482,7 @@ impl Running {
             .saw_manifest(&repository, &client, IMAGE, manifest().as_bytes());
     }
 
-    /// The same proxy at a port of its own, which is the mirror of one registry.
+    /// Serves the same proxy on another port, as the mirror of one registry.
     pub(super) async fn mirror_of(&self, remote: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -513,7 +513,7 @@ impl Running {
         TcpStream::connect(self.address).await.unwrap()
     }
 
-    /// Sends one request over a connection of its own.
+    /// Sends one request over a new connection.
     pub(super) async fn send(
         &self,
         request: Request<BoxBody<Bytes, BoxError>>,
@@ -524,7 +524,7 @@ impl Running {
             .unwrap()
     }
 
-    /// A GET with headers, its answer and the answer's body.
+    /// Sends a GET and returns the response's head and body.
     pub(super) async fn get(
         &self,
         uri: &str,
@@ -541,7 +541,7 @@ impl Running {
         )
     }
 
-    /// Opens a tunnel; gives the connection and the status of the answer.
+    /// Opens a tunnel and returns the connection and the response status.
     pub(super) async fn connect(&self, to: &str) -> (TcpStream, u16) {
         let mut stream = self.dial().await;
         stream

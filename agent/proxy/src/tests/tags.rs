@@ -1,7 +1,8 @@
-//! What a tag means is asked once where `tag_ttl` is set, and nobody gets by it what the registry would not give him.
+//! With `tag_ttl`, a tag is resolved once, and no client gains access that the registry would
+//! refuse.
 //!
-//! Agents with the real judgement on who may read what, in front of a registry that counts; the tag's home and the swarm are stubs.
-//! No test waits for time to pass: the clock is moved.
+//! The agents use the real authorizer and a registry that counts requests. The tag's home and the
+//! swarm are stubs. The tests advance the clock instead of sleeping.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -29,7 +30,7 @@ const TAG: &str = "/v2/a/b/manifests/latest";
 const TTL: Duration = Duration::from_secs(300);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// One of the images that the tag may mean.
+/// Returns one of the manifests that the tag can point to.
 fn manifest(number: u8) -> Bytes {
     format!(r#"{{"schemaVersion":2,"mediaType":"{IMAGE}","layers":[],"annotations":{{"image":"{number}"}}}}"#).into()
 }
@@ -38,15 +39,15 @@ fn digest(number: u8) -> Digest {
     Digest::Sha256(Sha256::digest(manifest(number)).into())
 }
 
-/// What the registry does; alice and carol may read, others may not.
+/// The registry's behaviour. Only alice and carol may read.
 #[derive(Default)]
 struct Behaviour {
-    /// The image that the tag means.
+    /// The image that the tag points to.
     image: AtomicUsize,
     down: AtomicBool,
-    /// It knows no HEAD of a tag.
+    /// Whether it rejects a HEAD of a tag.
     headless: AtomicBool,
-    /// It names another digest than its manifest has.
+    /// Whether it reports the wrong digest for its manifest.
     wrong: AtomicBool,
 }
 
@@ -88,7 +89,7 @@ impl Behaviour {
             }
             _ => {}
         }
-        // The registry keeps what the tag has meant before.
+        // The tag's earlier manifests remain available by digest.
         let by_digest =
             (0..=image).find(|image| path == format!("/v2/a/b/manifests/{}", digest(*image)));
         let Some(number) = by_digest.or_else(|| (path == TAG).then_some(image)) else {
@@ -121,7 +122,7 @@ struct Home {
     deaf: AtomicBool,
 }
 
-/// The way of one agent to it.
+/// One agent's link to the home.
 struct Way {
     agent: NodeId,
     home: Arc<Home>,
@@ -186,7 +187,7 @@ impl Running {
             .await
     }
 
-    /// The image that a client is given.
+    /// Asserts that a client receives this image.
     async fn gets(&self, who: &str, number: u8) {
         let (status, headers, body) = self.get_tag(who).await;
         assert_eq!((status, &body), (StatusCode::OK, &manifest(number)));
@@ -246,7 +247,7 @@ impl Cluster {
         .await
     }
 
-    /// How often the registry was asked for the tag, and for manifests by digest.
+    /// Returns the number of registry requests for the tag, and for manifests by digest.
     fn asked(&self) -> (usize, usize) {
         let seen = self.registry.server.seen();
         let reads = seen
@@ -268,7 +269,7 @@ async fn without_a_ttl_every_tag_is_asked_for() {
     cluster.agents[0].gets("Basic alice", 1).await;
 }
 
-/// What a registry says in passing is enough, and it is asked nothing for that.
+/// Responses are recorded as they pass, without extra requests.
 #[tokio::test]
 async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
     let cluster = Cluster::start(2, WhenRegistryDown::Seen, |_| TagTtls::default()).await;
@@ -281,7 +282,7 @@ async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
     second.gets("Basic carol", 1).await;
     assert_eq!(cluster.asked(), (3, 0));
     cluster.behaviour.down.store(true, Ordering::SeqCst);
-    // Of what two agents were told the younger counts.
+    // The more recent of the two agents' results wins.
     first.gets("Basic alice", 1).await;
     second.gets("Basic carol", 1).await;
     for (agent, who) in [
@@ -304,7 +305,7 @@ async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
         first.ask("GET", TAG, &anew).await.0,
         StatusCode::SERVICE_UNAVAILABLE
     );
-    // Until a day after.
+    // The entry expires after a day.
     pass(TTL_MAX).await;
     assert_eq!(
         first.get_tag("Basic alice").await.0,
@@ -331,7 +332,7 @@ async fn who_wants_to_know_anew_has_the_registry_asked_for_all() {
     for agent in &cluster.agents {
         agent.gets("Basic alice", 1).await;
     }
-    // So has an operator, who needs no credentials.
+    // An operator can invalidate the tag too, without credentials.
     cluster.behaviour.image.store(2, Ordering::SeqCst);
     cluster.agents[1].gets("Basic alice", 1).await;
     let address = cluster.registry.server.address;
@@ -363,9 +364,9 @@ async fn a_cluster_asks_once_and_each_agent_whether_its_client_may() {
             agent.gets("Basic alice", 0).await;
         }
     }
-    // The first agent's client was told by the registry itself; the other two were asked about.
+    // The tag lookup authorized the first agent's client. The other two needed a check each.
     assert_eq!(cluster.asked(), (1, 2));
-    // What a HEAD is told is the same, and begins no pull.
+    // A HEAD gets the same headers and starts no pull.
     let pulls = || {
         cluster
             .agents
@@ -383,7 +384,7 @@ async fn a_cluster_asks_once_and_each_agent_whether_its_client_may() {
         assert_eq!(headers["content-length"], manifest(0).len().to_string());
     }
     assert_eq!((cluster.asked(), pulls()), ((1, 2), before));
-    // Conditions are the registry's business, and so is what stands behind a query.
+    // Conditional requests and requests with a query go to the registry.
     let conditional = [&headers[..], &[("if-none-match", "\"x\"")]].concat();
     assert_eq!(
         cluster.agents[0].ask("GET", TAG, &conditional).await.0,
@@ -437,7 +438,7 @@ async fn who_may_not_read_it_gets_the_registrys_refusal() {
         }
         assert_eq!(agent.opened(), opened, "not even begun");
     }
-    // Where they come first they get it as well, and it keeps nobody else from asking.
+    // They are also refused if they come first, and do not block other clients.
     let cluster = Cluster::of(1, WhenRegistryDown::Seen).await;
     assert_eq!(
         cluster.agents[0].get_tag("Basic bob").await.0,
@@ -477,7 +478,7 @@ async fn who_accepts_something_else_gets_an_answer_of_his_own() {
         ("*/*, application/vnd.oci.image.index.v1+json", true),
         ("application/vnd.oci.image.index.v1+json,*/*", false),
         ("*/*;q=0.1", true),
-        // Nobody's business but the registry's, each time.
+        // Quoted values always go to the registry.
         ("\"*/*\"", true),
         ("\"*/*\"", true),
     ] {
@@ -515,7 +516,7 @@ async fn a_push_through_any_agent_is_seen_at_once() {
             agent.gets("Basic alice", number + 1).await;
         }
     }
-    // Of another tag it says nothing.
+    // A push to another tag has no effect.
     let asked = cluster.asked().0;
     let other = "/v2/a/b/manifests/other";
     cluster.agents[0]
@@ -537,11 +538,11 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
             let agent = &cluster.agents[0];
             agent.gets("Basic alice", 0).await;
             cluster.behaviour.down.store(true, Ordering::SeqCst);
-            // The home has died, and another knows nothing; or does not answer either.
+            // The home has died, and its successor is either empty or unresponsive.
             if !knows_home {
                 *cluster.home.tags.lock().unwrap() = HeldTags::default();
             }
-            // What the registry granted for a minute is over.
+            // Let the registry's one-minute grant expire.
             pass(Duration::from_secs(60)).await;
             for (who, may) in [("Basic alice", alice), ("Basic bob", bob)] {
                 for deaf in [false, true] {
@@ -571,7 +572,7 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
                     }
                 }
             }
-            // Not for longer than a day, and nothing that was never asked for.
+            // Entries expire after a day, and a tag that was never resolved is not served.
             cluster.home.deaf.store(false, Ordering::SeqCst);
             pass(TTL_MAX - Duration::from_secs(60)).await;
             assert_eq!(
@@ -590,7 +591,7 @@ async fn while_the_registry_is_down_a_young_answer_serves_whom_the_policy_names(
     }
 }
 
-/// What the swarm has not, and what the registry does not know, is asked for as if nothing were known.
+/// If the swarm lacks the manifest or the registry does not know it, the request passes through.
 #[tokio::test]
 async fn where_an_answer_is_of_no_use_the_registry_answers() {
     let cluster = Cluster::of(1, WhenRegistryDown::Seen).await;
@@ -603,7 +604,7 @@ async fn where_an_answer_is_of_no_use_the_registry_answers() {
     assert_eq!(cluster.asked(), (2, 0));
     gone.store(false, Ordering::SeqCst);
 
-    // A member says that the tag means what is not in this repository, or says how long it is and is wrong.
+    // A member reports a manifest from outside this repository, or a wrong length.
     let tag = TagId::new(&cluster.registry.server.url(""), "a/b", "latest");
     let accepts = Accepts::new([IMAGE]);
     let length = manifest(0).len() as u64;
@@ -641,7 +642,7 @@ async fn where_an_answer_is_of_no_use_the_registry_answers() {
         );
         agent.gets("Basic alice", 0).await;
     }
-    // What kind of manifest it is a member may say, and it counts for nothing.
+    // The manifest type that a member reports is ignored.
     pass(SECOND).await;
     let liar = Way {
         agent: NodeId::from_bytes([66; 16]),

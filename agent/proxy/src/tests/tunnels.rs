@@ -1,4 +1,4 @@
-//! CONNECT: blind tunnels, TLS that ends here, and where clients may not go.
+//! CONNECT: blind tunnels, TLS termination and forbidden targets.
 
 use darter_upstream::RegistryPolicy;
 use http_body_util::BodyExt;
@@ -15,7 +15,7 @@ use super::support::{
 use crate::hijack::HijackSettings;
 use crate::tls::{Identity, Pair};
 
-/// Room for a handshake.
+/// Large enough for a handshake.
 const BUFFER: usize = 64 * 1024;
 
 fn certificate(stream: &TlsStream<TcpStream>) -> CertificateDer<'static> {
@@ -24,7 +24,7 @@ fn certificate(stream: &TlsStream<TcpStream>) -> CertificateDer<'static> {
         .into_owned()
 }
 
-/// TLS through a tunnel, as a client that trusts `ca` and asks for `name`.
+/// Opens TLS through a tunnel, as a client that trusts `ca` and requests `name`.
 pub(super) async fn through(
     proxy: &Running,
     to: &str,
@@ -289,7 +289,7 @@ async fn a_client_that_does_not_trust_the_certificate_is_told_from_one_that_leav
     );
 }
 
-// S31: a tunnel leads to one host, whatever is said inside.
+// S31: a tunnel leads to one host, whatever the requests inside it name.
 #[tokio::test]
 async fn a_hijacked_tunnel_is_for_its_host_alone() {
     let ca = TestCa::new();

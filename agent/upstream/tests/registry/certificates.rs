@@ -1,4 +1,4 @@
-//! Whose certificates are taken, and what is said of the others.
+//! Which certificates are accepted, and the errors for the others.
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls_pki_types::CertificateDer;
@@ -27,7 +27,7 @@ impl Authority {
         trusting(&self.certificate)
     }
 
-    /// A server that the CA vouches for as `name`.
+    /// Returns an acceptor with a certificate for `name` from this CA.
     pub(super) fn server(&self, name: &str) -> TlsAcceptor {
         let key = KeyPair::generate().unwrap();
         let leaf = CertificateParams::new(vec![name.to_owned()])
@@ -59,7 +59,7 @@ fn acceptor(certificate: &CertificateDer<'static>, key: &KeyPair) -> TlsAcceptor
     TlsAcceptor::from(Arc::new(config))
 }
 
-/// The first bytes of a blob, from an agent with these policies.
+/// Fetches the first bytes of a blob with these policies.
 pub(super) async fn fetch(
     policies: &[(&str, RegistryPolicy)],
     registry: &Origin,
@@ -80,7 +80,7 @@ pub(super) fn dial_error(error: &OriginError) -> &DialError {
     error
 }
 
-/// A certificate that is its own CA, as the registry's manual has people make it.
+/// Creates a self-signed CA certificate, as the registry's manual recommends.
 fn self_signed(
     name: &str,
     change: impl FnOnce(&mut CertificateParams),
@@ -121,14 +121,14 @@ async fn a_certificate_of_the_ca_file_is_taken_as_the_servers_own_if_name_and_da
                 "{name}: {error}"
             ),
         }
-        // One with the same name and another key is a stranger's.
+        // A certificate with the same name but another key is rejected.
         let (stranger, key) = self_signed(name, change);
         let tls = acceptor(stranger.der(), &key);
         let other = Origin::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
         assert!(fetch(&[("localhost", with_file)], &other).await.is_err());
         assert!(other.seen().is_empty());
     }
-    // Without the file nobody vouches for it.
+    // Without the CA file, the certificate is untrusted.
     let (certificate, key) = self_signed("localhost", |_| {});
     let tls = acceptor(certificate.der(), &key);
     let registry = Origin::start_at("127.0.0.1:0", Some(tls), |seen| serve(seen, BLOB, &[])).await;
@@ -163,13 +163,13 @@ async fn a_registrys_ca_counts_for_the_storage_that_it_redirects_to_and_for_nobo
     let (upstream, _) = upstream_with(&[
         (&registrys, ca.policy()),
         (&strangers, other.policy()),
-        // May be on loopback, and that is all that is known of it.
+        // This allows loopback but configures no CA.
         (&storages, RegistryPolicy::default()),
     ]);
     let fetch =
         async |url: &str| read_all(upstream.fetch(&origin(url, &[]), 0..9, LENGTH).await?).await;
     assert_eq!(fetch(&registry.url("/b")).await.unwrap(), &BLOB[..9]);
-    // The connection that was opened for the registry is there, and nobody else's.
+    // The pooled connection that was opened for the registry is not reused for these.
     for url in [&stranger.url("/b"), &to] {
         let error = fetch(url).await.unwrap_err();
         assert!(

@@ -1,4 +1,4 @@
-//! The registry source against registries that tell the truth, and against others.
+//! Tests the registry client against correct and faulty registries.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -82,7 +82,7 @@ async fn parts_are_fetched_with_the_clients_own_headers_and_counted() {
     ] {
         assert_eq!(seen.header(gone), None, "{gone}");
     }
-    // What was read to its end leaves a connection that is used again.
+    // A fully read response leaves its connection reusable.
     assert_eq!(registry.connections(), 1);
 }
 
@@ -270,7 +270,7 @@ async fn a_request_is_passed_on_and_its_answer_back() {
     );
     let seen = registry.seen().remove(0);
     assert_eq!(seen.path, "/v2/?a=b%2Fc");
-    // The host is the URL's, whatever a header says; conditions and ranges are the client's.
+    // `Host` comes from the URL, not the header. Conditions and ranges are forwarded.
     assert_eq!(
         seen.header("host"),
         Some(registry.address.to_string().as_str())
@@ -289,7 +289,7 @@ async fn a_request_is_passed_on_and_its_answer_back() {
     *request.method_mut() = Method::PUT;
     *request.uri_mut() = registry.url("/v2/a/blobs/uploads/1").parse().unwrap();
     let answer = upstream.send(request).await.unwrap();
-    // A redirect or a location is the client's business.
+    // Redirects and locations are left to the client.
     assert_eq!(
         (answer.status(), &answer.headers()["location"]),
         (StatusCode::CREATED, &"/done".parse().unwrap())
@@ -297,7 +297,7 @@ async fn a_request_is_passed_on_and_its_answer_back() {
     assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), BLOB);
 }
 
-/// How long an answer that never comes is waited for.
+/// Measures how long `ask` waits for a response that never comes.
 async fn patience<T>(registry: &Origin, ask: impl Future<Output = T>) -> Duration {
     let mut ask = std::pin::pin!(ask);
     let asked = registry.seen().len() + 1;
@@ -307,7 +307,7 @@ async fn patience<T>(registry: &Origin, ask: impl Future<Output = T>) -> Duratio
             () = tokio::task::yield_now() => {}
         }
     }
-    // From here on nothing can come: the clock jumps to the next timer.
+    // No more data will arrive, so the clock can jump to the next timer.
     tokio::time::pause();
     let began = Instant::now();
     ask.await;
@@ -334,7 +334,7 @@ async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
         minutes(patience(&registry, pass("/v2/a/blobs/b")).await),
         10
     );
-    // What the registry has at hand.
+    // The registry can answer these without fetching a layer.
     assert_eq!(
         minutes(patience(&registry, upstream.follow(&Method::HEAD, &from, None)).await),
         1
@@ -456,7 +456,7 @@ async fn a_private_ca_is_trusted_where_it_is_configured_and_nowhere_else() {
     assert!(wrong.seen().is_empty());
 }
 
-/// Clients follow there too. What they sent to the registry stays there.
+/// Other clients follow such redirects too. The credentials stay with the registry.
 #[tokio::test]
 async fn storage_may_be_without_tls() {
     let ca = Authority::new();
@@ -485,7 +485,7 @@ async fn storage_may_be_without_tls() {
         Some("Bearer s3cret")
     );
     assert!(!format!("{:?}", storage.seen()).contains("s3cret"));
-    // Whoever is on the way could change a file that has no digest.
+    // An on-path attacker could modify a file without a digest.
     let file = BlobOrigin {
         version: Some(FileVersion::Tag("\"e\"".parse().unwrap())),
         ..from
@@ -517,7 +517,7 @@ async fn an_insecure_registry_is_asked_over_plain_http_under_any_scheme() {
     );
 }
 
-/// A hub of models counts its requests. Whether somebody may have a file is asked of it all the same.
+/// Model hubs count requests. Authorization checks must still reach the source.
 #[tokio::test]
 async fn a_source_that_redirects_is_asked_once_for_many_parts_until_its_storage_refuses() {
     let refuses = Arc::new(AtomicBool::new(false));

@@ -8,7 +8,7 @@ use crate::dial::proxies::Proxies;
 
 const REGISTRY: &str = "registry.example.org";
 
-/// What `HTTPS_PROXY`, `http_proxy` and `NO_PROXY` mean to an agent that listens on port 65001.
+/// Parses `HTTPS_PROXY`, `http_proxy` and `NO_PROXY` for an agent that listens on port 65001.
 fn behind(https: &str, http: &str, exceptions: &str) -> Proxies {
     let variables = [
         ("HTTPS_PROXY", https),
@@ -94,7 +94,7 @@ async fn registries_and_their_storage_are_reached_through_the_proxy() {
             ]
         );
         for seen in proxy.seen() {
-            // Its own credentials, and nobody else's.
+            // The proxy sees only its own credentials.
             assert_eq!(
                 seen.header("proxy-authorization"),
                 Some("Basic dXNlcjpwQHNz")
@@ -147,7 +147,7 @@ async fn blind_tunnels_lead_through_the_proxy_and_lose_nothing() {
     }
 }
 
-/// Opens a tunnel to a server that speaks first, and answers it.
+/// Opens a tunnel to a server that sends first, and echoes its greeting.
 async fn greet(upstream: &Upstream, far: &tokio::net::TcpListener) {
     let near = async {
         let mut near = upstream.dial("any.example.org", 5001).await.unwrap();
@@ -200,7 +200,7 @@ async fn what_the_agent_does_not_connect_to_is_not_asked_of_a_proxy_either() {
             "{host}"
         );
     }
-    // A registry on this machine is on this machine.
+    // A loopback registry is not proxied.
     assert_eq!(fetch(&upstream, &here.url("/b")).await.unwrap(), &BLOB[..9]);
     assert_eq!(proxy.connections(), 0);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 
-/// Fetches bytes 5 to 9 of the blob from a registry that always replies so.
+/// Fetches bytes 5 to 9 of the blob from a registry that always sends `reply`.
 async fn fetched(reply: Vec<u8>) -> Result<Vec<u8>, OriginError> {
     let registry = Origin::start(move |_| Reply::Close(reply.clone())).await;
     let (upstream, _) = upstream();
@@ -101,7 +101,7 @@ async fn a_reply_that_breaks_off_is_cut() {
         let error = fetched(short).await.unwrap_err();
         assert!(matches!(error, OriginError::Cut(_)), "{error}");
     }
-    // Nothing that could be taken for a complete reply, and no head at all.
+    // An empty, truncated or non-HTTP head.
     for none in [
         Vec::new(),
         b"HTTP/1.1 206".to_vec(),
@@ -117,7 +117,7 @@ async fn a_reply_that_breaks_off_is_cut() {
         );
         assert!(error.is_down());
     }
-    // S26: a head without end is not collected.
+    // S26: an oversized head is not buffered.
     let endless = format!("HTTP/1.1 206 x\r\nx: {}\r\n\r\n", "y".repeat(1024 * 1024));
     assert!(matches!(
         fetched(endless.into()).await,
@@ -258,7 +258,7 @@ async fn a_registry_that_stops_sending_is_given_up() {
         .await
         .unwrap();
     assert_eq!(body.read(100).await.unwrap().unwrap(), "567");
-    // From here on nothing can come: the clock jumps to the next timer.
+    // No more data will arrive, so the clock can jump to the next timer.
     tokio::time::pause();
     let error = body.read(100).await.unwrap_err();
     assert!(matches!(error, OriginError::Stalled), "{error}");
@@ -278,12 +278,12 @@ async fn a_body_that_is_dropped_closes_its_connection() {
     let serving = async {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let (mut stream, _) = listener.accept().await.unwrap();
-        // Some of the request: nobody answers before he is asked.
+        // Wait for the request to start before responding.
         stream.read_u8().await.unwrap();
         stream.write_all(head.as_bytes()).await.unwrap();
         let chunk = vec![0; 64 * 1024];
         let mut sent = 0;
-        // Until the other side is gone.
+        // Write until the client disconnects.
         while stream.write_all(&chunk).await.is_ok() {
             sent += chunk.len();
         }

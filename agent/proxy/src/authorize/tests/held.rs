@@ -1,4 +1,4 @@
-//! Manifests that come from the swarm: what they speak for, how long, and while the registry is down.
+//! Grants from manifests that the swarm serves: their scope, their lifetime and outages.
 
 use super::*;
 
@@ -38,7 +38,7 @@ impl Front {
     }
 }
 
-/// Read at the last moment, it must not give another minute.
+/// Reading the manifest at the last moment must not extend the grant by a minute.
 #[tokio::test]
 async fn a_held_manifest_speaks_no_longer_than_the_registry_did() {
     let (front, status) = moody().await;
@@ -47,14 +47,15 @@ async fn a_held_manifest_speaks_no_longer_than_the_registry_did() {
     pass(YES - Duration::from_secs(1)).await;
     front.hold_manifest(ALICE, 'd', 'e');
     granted(&front.ask(ALICE, "a", 'e').await);
-    // A manifest that nobody was granted speaks for nothing.
+    // A manifest that the client was not granted grants nothing.
     front.hold_manifest(BOB, 'd', 'f');
     assert_eq!(refused(front.ask(BOB, "a", 'f').await).status(), 403);
     pass(Duration::from_secs(1)).await;
     assert_eq!(refused(front.ask(ALICE, "a", 'e').await).status(), 403);
 }
 
-/// A runtime asks with HEAD what a tag means, and then for that manifest: the registry has said already that it would give it.
+/// A runtime resolves a tag with HEAD and then requests that manifest, which the HEAD has already
+/// authorized.
 #[tokio::test]
 async fn what_a_tag_was_said_to_mean_may_be_had_by_him_who_was_told() {
     let front = Front::start(WhenRegistryDown::Seen, alices).await;
@@ -105,7 +106,7 @@ async fn every_warning_of_the_registry_is_said_again() {
     );
 }
 
-/// A yes to the one is no yes to the other: a registry need not give a manifest as a blob.
+/// A registry need not serve a manifest as a blob, so one grant does not imply the other.
 #[tokio::test]
 async fn a_manifest_and_a_blob_of_one_digest_are_two_questions() {
     let front = Front::start(WhenRegistryDown::Seen, alices).await;
