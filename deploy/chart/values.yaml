@@ -1,87 +1,103 @@
-# Where the agent's image is; deploy/image builds one.
+# The agent's image. Each release includes one, and deploy/image builds one.
 image:
-  repository: ""                # has to be given: registry.example.org/darter
-  tag: ""                       # appVersion of the chart, unless given
-  digest: ""                    # sha256:..., in place of the tag
+  repository: ""                # required, as in registry.example.org/darter
+  tag: ""                       # defaults to the chart's appVersion
+  digest: ""                    # sha256:..., used instead of the tag
   pullPolicy: IfNotPresent
 pullSecrets: []                 # names of Secrets with credentials for that registry
 
-# The agents' configuration. Keys that are not here are in `darter config default`, with their reasons.
+# The agents' configuration. `darter config default` lists and explains every key.
 config:
   node:
-    cluster: dc1                # one per data centre; a swarm never spans two
+    cluster: dc1                # one name per data centre; a swarm never spans two
   cache:
     max_size: 20GiB
-    min_free: 25%               # a kubelet that begins to delete images does so until 20 % are free
-  registries: {}                # "registry.example.org": {ca_file: /etc/darter/config/registry-ca.crt}
-  # repositories: {"registry.example.org/team/*": {shared: true, keep: 3}}      see docs/images.md
+    min_free: 25%               # once the kubelet deletes images, it continues until 20 % is free
+  # For example: {"registry.example.org": {ca_file: /etc/darter/config/registry-ca.crt}}
+  registries: {}
+  # Images that need no registry, and images to keep: see docs/images.md.
+  # repositories: {"registry.example.org/team/*": {shared: true, keep: 3}}
   hijack:
-    hosts: []                   # registries of nodes with docker: see docker.ca
-files: {}                       # beside the configuration: {registry-ca.crt: "-----BEGIN CERTIFICATE-----..."}
-env: []                         # of the agents: [{name: HTTPS_PROXY, value: "http://proxy.example.org:3128"}]
+    hosts: []                   # registries for nodes with docker; see docker.ca
+# Extra files in /etc/darter/config: {registry-ca.crt: "-----BEGIN CERTIFICATE-----..."}
+files: {}
+# Extra environment for the agents: [{name: HTTPS_PROXY, value: "http://proxy.example.org:3128"}]
+env: []
 
-# The agents trust the CAs of their image. This has those of the DaemonSet trust the CAs of their nodes instead: the file in which each node
-# has them, as /etc/ssl/certs/ca-certificates.crt (Debian, Ubuntu) or /etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem (Red Hat).
+# The path of the CA bundle on the nodes. If set, the DaemonSet's agents trust these CAs instead of
+# those in their image. Debian and Ubuntu use /etc/ssl/certs/ca-certificates.crt, and Red Hat uses
+# /etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem.
 nodeCAs: ""
 
-# Tells the nodes' containerd to ask the agent for images of config.registries. An init container writes to /etc and /var of the node for that,
-# and takes it back when the chart goes. It is the containerd that runs the pod; system, k3s, rke2, k0s or microk8s name another.
+# Configures each node's containerd to pull through the agent, for the registries in
+# config.registries and config.repositories. An init container writes to the node's /etc and /var,
+# and uninstalling reverts that. true selects the containerd that runs the pod; system, k3s, rke2,
+# k0s or microk8s selects a specific one.
 containerd: false
 
-# The key of a taint that new nodes begin with. Each agent takes it off its node once it is ready, so that the node's first images come
-# from the others. Takes the right to change nodes. README.md says how nodes get it.
+# The key of a taint that new nodes start with. Each agent removes it from its node once it is
+# ready, so the node's first images come from peers. Grants permission to patch nodes. README.md
+# explains how to taint new nodes.
 startupTaint: ""                # startup-taint.cluster-autoscaler.kubernetes.io/darter
 
-# Has peers get what the nodes' containerd has already: /var/lib/containerd/io.containerd.content.v1.content/blobs, or where k3s and
-# others have it. It is mounted read-only.
+# The path of containerd's blobs, mounted read-only so that peers can fetch them. It is usually
+# /var/lib/containerd/io.containerd.content.v1.content/blobs; k3s and others use their own path.
 runtimeBlobs: ""
 
-# Has the agents list containerd's images, so that config.repositories covers those that were imported or built on a node:
-# /run/containerd/containerd.sock. Access to it is as good as root on the node. It implies runtimeBlobs at the usual path.
+# The path of containerd's socket, usually /run/containerd/containerd.sock. The agents list images
+# through it, so config.repositories also covers images that were imported or built on a node.
+# Access to the socket is equivalent to root on the node. Implies runtimeBlobs at the usual path.
 runtimeSocket: ""
 
-# A Service for pods that take models: with HF_ENDPOINT=http://darter-models.NAMESPACE/hf each gets them from its own node's agent. Port 65003 of
-# the nodes is open for that; who reaches it asks the hub of models, with rights of his own, and nothing else.
+# Creates a Service that routes each pod to its own node's agent, for use as
+# HF_ENDPOINT=http://darter-models.NAMESPACE/hf. Opens port 65003 on the nodes. That port serves
+# only the model hub and the Python index, with each client's own credentials.
 models: false
 
 docker:
-  ca: ""                        # a Secret with ca.crt and ca.key, for nodes with docker: deploy/kustomize/README.md says how
+  # A Secret with ca.crt and ca.key: see "Nodes with docker" in deploy/kustomize/README.md.
+  ca: ""
 
-# Whoever knows the cluster's secret is a member.
+# The cluster's secret. Any process that knows it can join as a member.
 secret:
-  existing: ""                  # a Secret with the key `secret`. Without one a secret is made at the first installation, and kept
+  # A Secret with the key `secret`. If empty, the first installation generates one, which is kept.
+  existing: ""
 
-discovery: endpoints            # endpoints of a Service; `nodes` takes the right to list the cluster's nodes
+# `endpoints` finds members through a Service. `nodes` uses the node list, and grants permission to
+# read it.
+discovery: endpoints
 
-# Agents choose most of their peers within their node's zone (its label topology.kubernetes.io/zone); takes the right to read nodes.
+# Makes agents prefer peers in their node's zone (the label topology.kubernetes.io/zone). Grants
+# permission to read nodes.
 zones: true
 
-# Members that stay where nodes come and go: each keeps a part of what the nodes have pulled. Two are enough.
+# The number of seeds: stable members for clusters whose nodes come and go. Each keeps a share of
+# the blobs that the nodes have pulled. Two are enough.
 seeds: 0
-seedStorage:                    # of each; Kubernetes lets nobody change it later
-  size: 25Gi                    # the cache takes three quarters of it (cache.min_free)
-  className: ""                 # the cluster's default, unless given
+seedStorage:                    # per seed; Kubernetes does not allow changing it later
+  size: 25Gi                    # the cache uses three quarters of it (cache.min_free)
+  className: ""                 # defaults to the cluster's default class
 
-# A PodMonitor for the Prometheus operator. The admin port is then open at the address of every node and seed. It gives metrics to
-# whoever reaches it, and all else to those who show config.admin.token_file.
+# Creates a PodMonitor for the Prometheus operator, and opens the admin port on the address of each
+# node and seed. Metrics need no token; everything else needs the one in config.admin.token_file.
 podMonitor: false
-monitor:                        # what the PodMonitor says
-  labels: {}                    # {release: kube-prometheus-stack}: a Prometheus takes only those with the labels that it looks for
-  interval: ""                  # that of Prometheus, unless given
+monitor:                        # settings of the PodMonitor
+  labels: {}                    # labels that Prometheus selects: {release: kube-prometheus-stack}
+  interval: ""                  # defaults to the interval of Prometheus
   relabelings: []
   metricRelabelings: []
 alerts:                         # a PrometheusRule for the Prometheus operator
   enabled: false
-  labels: {}                    # as monitor.labels
-dashboard:                      # a ConfigMap that Grafana's sidecar takes
+  labels: {}                    # like monitor.labels
+dashboard:                      # a ConfigMap for Grafana's sidecar
   enabled: false
   labels: {grafana_dashboard: "1"}
   annotations: {}               # {grafana_folder: Infrastructure}
 
-# The agents' pods.
-resources:                      # of seeds, too
+# Settings of the agents' pods.
+resources:                      # also for seeds
   requests: {cpu: 100m, memory: 64Mi}
-  limits: {memory: 1Gi}         # most of it is for file pages that wait to be written; a limit on CPU would slow pulls down
+  limits: {memory: 1Gi}         # mostly for dirty file pages; a CPU limit would slow pulls down
 priorityClassName: system-node-critical
 nodeSelector: {kubernetes.io/os: linux}
 tolerations: [{operator: Exists}]
@@ -93,11 +109,12 @@ affinity:
 updateStrategy:
   type: RollingUpdate
   rollingUpdate: {maxUnavailable: 10%}
-labels: {}                      # of all objects
-podLabels: {}                   # of seeds, too
-podAnnotations: {}              # of seeds, too
+labels: {}                      # for all objects
+podLabels: {}                   # also for seeds
+podAnnotations: {}              # also for seeds
 
-# What a pod has to stop: 15 s more than config.drain, in which clients finish what they are getting. That is 60s unless given.
+# The time that a pod has to stop. Allow 15 s more than config.drain (60s by default in this chart),
+# during which clients finish their downloads.
 gracePeriodSeconds: 75
 
-selinux: false                  # for nodes that enforce it
+selinux: false                  # set to true for nodes that enforce SELinux
