@@ -1,9 +1,10 @@
-//! CPU time of both ends per GiB between two network namespaces, for each way that bytes can take.
+//! Measures the CPU time per GiB at both ends of a transfer between two network namespaces, for
+//! each transport.
 //!
-//! `cargo bench -p darter-agent --bench transport` (as root; `-- --mtu 9000`, `-- --gib 4`, `-- tcp quic` for some of the
-//! ways). Time of CPU, not of the clock, so that it says the same on a busy machine; what the kernel does in threads of its
-//! own is not in it. Each way runs in two processes of its own, which tell what they used between the first byte and the
-//! last.
+//! Run `cargo bench -p darter-agent --bench transport` as root. Options include `-- --mtu 9000`,
+//! `-- --gib 4`, and `-- tcp quic` to select transports. CPU time, unlike wall time, is stable on a
+//! busy machine. Work in kernel threads is not included. Each transport runs in two dedicated
+//! processes, which report their usage from the first byte to the last.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -30,14 +31,14 @@ use tokio::task::JoinSet;
 
 const PIECE: u32 = 4 * 1024 * 1024;
 const GIB: u64 = 1024 * 1024 * 1024;
-/// Requests at a time, as a pull has them.
+/// Concurrent requests, as in a pull.
 const PARALLEL: u32 = 4;
-/// Bytes per system call of the ways that are not ours.
+/// Bytes per system call for the baseline transports.
 const CHUNK: usize = 256 * 1024;
 const PORT: u16 = 15001;
-/// Files that are written in a call: where there is one way of each kind from file to file, what is read and what comes of it.
+/// Files written per run: a source and a destination for each file-to-file transport.
 const FILES: u64 = 6;
-/// The kernel counts CPU time in these.
+/// The kernel's CPU time ticks per second.
 const TICKS: f64 = 100.0;
 
 const WAYS: [&str; 7] = [
@@ -85,7 +86,7 @@ fn main() {
         named
     };
     let lab = Lab::new(&mtu);
-    // Else it is how fast the host of this machine finds pages again that is measured.
+    // Otherwise this would measure how fast the virtual machine's host restores pages.
     let _memory = Hold::take();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
@@ -100,7 +101,7 @@ fn main() {
     }
 }
 
-/// Two namespaces, `a` and `b`, and a folder.
+/// Two namespaces, `a` and `b`, and a directory.
 struct Lab {
     names: [String; 2],
     dir: tempfile::TempDir,
@@ -164,7 +165,7 @@ impl Lab {
         let (mut client, mut answer) = self.spawn(1, "get", way, gib);
         let got = line(&mut answer);
         client.wait().unwrap();
-        // Its end is what the server waits for.
+        // The server runs until its stdin closes.
         drop(server.stdin.take());
         let served: f64 = line(&mut said).parse().unwrap();
         server.wait().unwrap();
@@ -208,7 +209,7 @@ fn line(from: &mut impl BufRead) -> String {
     line.trim().to_owned()
 }
 
-/// CPU time of this process until now, its threads' and the system's on its behalf.
+/// Returns the user and system CPU time of all threads of this process so far.
 fn cpu() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat
@@ -220,7 +221,7 @@ fn cpu() -> f64 {
     (fields[11].parse::<f64>().unwrap() + fields[12].parse::<f64>().unwrap()) / TICKS
 }
 
-/// One of the two processes.
+/// Runs one of the two processes.
 async fn end(role: &str, way: &str, dir: &Path, gib: u64) {
     let pieces = (gib * GIB / u64::from(PIECE)) as u32;
     if role == "serve" {
@@ -234,7 +235,7 @@ async fn end(role: &str, way: &str, dir: &Path, gib: u64) {
         println!("{}", cpu() - before);
         serving.abort();
     } else {
-        // What a client knows beforehand is not counted.
+        // The client's setup is not measured.
         let into = way.starts_with("file").then(|| {
             let (store, (task, geometry)) = (store(dir, "get"), task(pieces));
             let blob = store.create(&task, geometry).unwrap();
@@ -298,7 +299,8 @@ fn store(dir: &Path, end: &str) -> Arc<Store> {
     Store::open(settings, Arc::new(Metrics::default())).unwrap()
 }
 
-/// All pieces are the same bytes, which are different for the digest of the whole only.
+/// Returns a task whose pieces all have the same bytes. Only the whole-blob digest depends on their
+/// number.
 fn task(pieces: u32) -> (TaskId, Geometry) {
     let (mut hasher, piece) = (Sha256::new(), piece());
     for _ in 0..pieces {
@@ -391,7 +393,7 @@ impl Serving {
                         };
                         incoming.stream.send(&proof).await.unwrap();
                         incoming.stream.send_bytes(bytes).await.unwrap();
-                        // The last one is acknowledged by a process that is about to end.
+                        // The client may exit before it acknowledges the last piece.
                         let _ = incoming.stream.deliver().await;
                     });
                 }
@@ -400,7 +402,7 @@ impl Serving {
     }
 }
 
-/// A blob in a cache, as an agent has it.
+/// Stores a blob in a cache, as an agent would.
 async fn fill(dir: &Path, pieces: u32) -> (Arc<Store>, TaskId) {
     let (store, (task, geometry)) = (store(dir, "serve"), task(pieces));
     let blob = store.create(&task, geometry).unwrap();
@@ -418,7 +420,7 @@ async fn fill(dir: &Path, pieces: u32) -> (Arc<Store>, TaskId) {
     (store, task)
 }
 
-/// Gives the piece that is asked for, as long as one is.
+/// Serves requested pieces until the stream ends.
 async fn give(mut stream: impl AsyncRead + AsyncWrite + Unpin, file: Option<Arc<std::fs::File>>) {
     let mut piece = piece().to_vec();
     while let Ok(index) = stream.read_u32().await {
@@ -511,7 +513,8 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
     jobs.join_all().await;
 }
 
-/// Takes pieces; into a `file` as a download has to, with both digests.
+/// Fetches pieces. With a `file`, also computes both digests and writes the pieces, as a download
+/// does.
 async fn take(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     job: u32,
@@ -535,7 +538,7 @@ async fn take(
     }
 }
 
-/// The cipher that members use.
+/// Returns a provider with the cipher that members use.
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     use rustls::crypto::aws_lc_rs;
     Arc::new(rustls::crypto::CryptoProvider {

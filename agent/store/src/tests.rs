@@ -1,4 +1,4 @@
-//! The store from outside: what a pull, an upload, a client and a crash see.
+//! The store from the outside, as a pull, an upload, a client and a crash see it.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -29,10 +29,10 @@ use super::*;
 
 const PIECE: u64 = 4096;
 
-/// Nothing here takes as long; a test that waits for ever fails instead.
+/// The timeout for every wait, so that a stuck test fails.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A blob's bytes, with its name and cut.
+/// A blob's bytes, with its task and piece layout.
 #[derive(Clone)]
 struct Content {
     bytes: Vec<u8>,
@@ -69,7 +69,7 @@ impl Content {
         proof_of(&self.piece(piece))
     }
 
-    /// The blob, of which nothing needs to have come yet.
+    /// Creates the blob without writing any piece.
     fn begin(&self, store: &Store) -> Arc<Blob> {
         store.create(&self.task, self.geometry).unwrap()
     }
@@ -86,7 +86,7 @@ impl Content {
         }
     }
 
-    /// Puts the finished blob into the cache.
+    /// Stores the whole blob and waits until it is published.
     async fn store(&self, store: &Arc<Store>) -> Arc<Blob> {
         let blob = self.begin(store);
         self.write_all(&blob).await;
@@ -129,7 +129,7 @@ fn settings(dir: &Path) -> Settings {
         relay_bytes: 0,
         idle: Duration::MAX,
         verify_before_stream: false,
-        // What is damaged on the disk is to be seen; `memory` has tests of its own.
+        // Disable the memory cache so that disk corruption is visible. It has its own tests.
         memory_bytes: 0,
         put_off: Duration::ZERO,
     }
@@ -139,12 +139,12 @@ fn open(dir: &Path) -> Arc<Store> {
     Store::open(settings(dir), Arc::new(Metrics::default())).unwrap()
 }
 
-/// As fast as the disk.
+/// Returns a rate limit that never waits.
 fn unlimited() -> RateLimit {
     RateLimit::following(Arc::default())
 }
 
-/// An empty cache, and its directory.
+/// Returns an empty cache and its directory.
 fn cache() -> (tempfile::TempDir, Arc<Store>) {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
@@ -160,13 +160,13 @@ async fn outcome(blob: &Arc<Blob>, wanted: Outcome) {
         .unwrap();
 }
 
-/// Publishing goes on after the blob is complete.
+/// Waits for publishing, which continues after the blob is complete.
 async fn published(blob: &Arc<Blob>) {
     settled(&blob.context).await;
     assert_eq!(blob.look(|state| state.place), Place::Blobs);
 }
 
-/// Jobs in the background hold their blob and its files; a test of what nobody holds waits for them.
+/// Waits for the background jobs, which hold their blobs and files.
 async fn settled(context: &Context) {
     context.jobs.close();
     tokio::time::timeout(PATIENCE, context.jobs.wait())
@@ -181,7 +181,7 @@ async fn next(reader: &mut Reader) -> Result<Option<Bytes>, StoreError> {
         .expect("the reader answers in time")
 }
 
-/// Reads to the end, or to the error.
+/// Reads until the end or the first error.
 async fn drain(reader: &mut Reader) -> (Vec<u8>, Option<StoreError>) {
     let mut bytes = Vec::new();
     loop {
@@ -196,7 +196,7 @@ async fn drain(reader: &mut Reader) -> (Vec<u8>, Option<StoreError>) {
     }
 }
 
-/// Whether a reader has nothing to give: true once it waits.
+/// Returns whether the reader is blocked.
 async fn waits(reader: &mut Reader) -> bool {
     let mut waiting = Box::pin(reader.next());
     let short = Duration::from_millis(50);
@@ -277,7 +277,7 @@ async fn blobs_of_every_awkward_size_arrive_backwards_and_survive() {
     }
 }
 
-/// A store that puts syncing off, a whole blob, and another of which nothing has come yet.
+/// Returns a store that defers syncs, a complete blob, and an empty blob that is being fetched.
 async fn whole_beside_one_that_comes(
     settings: Settings,
     whole: &Content,
@@ -391,7 +391,7 @@ async fn the_last_piece_waits_for_the_whole_and_a_later_range_does_not() {
     let blob = content.begin(&store);
     let (mut whole, mut tail) = (blob.reader(0..3 * PIECE), blob.reader(1..3 * PIECE));
     let mut end = blob.reader(2 * PIECE..3 * PIECE);
-    // As if hashing the whole took for ever.
+    // Simulate a whole-blob hash that never finishes.
     store.context.stopping.store(true, Ordering::Relaxed);
     content.write(&blob, 2).await;
     assert_eq!(next(&mut end).await.unwrap().unwrap(), content.piece(2));
@@ -436,7 +436,7 @@ async fn what_does_not_match_its_proof_is_not_stored() {
             "{refused:?}"
         );
     }
-    // The right digest of too few bytes.
+    // A correct digest of too few bytes.
     let short = content.piece(0).slice(..100);
     assert!(matches!(
         write(&blob, 0, proof_of(&short), short).await,
@@ -490,7 +490,7 @@ async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
     let metrics = Arc::new(Metrics::default());
     let store = Store::open(settings(dir.path()), Arc::clone(&metrics)).unwrap();
     let right = Content::new(3 * PIECE, 8);
-    // Somebody signed bytes for piece 1 that are not the blob's.
+    // A member signed the wrong bytes for piece 1.
     let mut lie = right.clone();
     lie.bytes[PIECE as usize] ^= 1;
     let blob = right.begin(&store);
@@ -530,7 +530,7 @@ async fn a_poisoned_blob_gives_nothing_away_and_starts_over() {
     assert!(store.find(&right.task).is_none());
     let again = right.store(&store).await;
     assert!(drain(&mut again.reader(0..3 * PIECE)).await.0 == right.bytes);
-    // What was right tells who lied.
+    // The correct proofs identify the member that lied.
     assert_eq!(
         again.proofs(),
         (0..3)
@@ -554,7 +554,8 @@ async fn a_poisoned_blob_of_one_piece_is_withheld_whole() {
     content.write(&blob, 0).await;
     let (bytes, error) = drain(&mut reader).await;
     assert!(bytes.is_empty() && matches!(error, Some(StoreError::Poisoned)));
-    // Readers may hear of it before the files are gone, and whoever has the disk next does not.
+    // Readers may see the outcome before the files are removed. The next holder of the disk lock
+    // cannot.
     store.sweep_at(Instant::now());
     assert!(!path(dir.path(), &content, Place::Partial).exists());
 }

@@ -1,4 +1,4 @@
-//! Two and more transports over real sockets on loopback.
+//! Two or more transports over real sockets on loopback.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -13,10 +13,10 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Longer than anything here takes; a test that needs it has failed.
+/// The timeout for every wait. A test that reaches it has failed.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Shorter than what agents use where a test waits for it to pass.
+/// The agent's timeouts, shortened where a test waits for them.
 const TIMING: Timing = Timing {
     connect: Duration::from_secs(5),
     idle: Duration::from_secs(2),
@@ -24,12 +24,12 @@ const TIMING: Timing = Timing {
     unused: Duration::from_secs(60),
 };
 
-/// A transport and what a test wants to know of it.
+/// A transport and its state for assertions.
 struct Node {
     transport: Transport,
     metrics: Arc<Metrics>,
     id: NodeId,
-    /// What its own streams go over.
+    /// The transport that its outgoing streams use.
     way: Way,
 }
 
@@ -46,7 +46,7 @@ fn loopback(port: u16) -> SocketAddr {
 }
 
 impl Node {
-    /// A member of the cluster with the secret `ring(1)`.
+    /// Starts a member of the cluster with the secret `ring(1)`.
     fn start(way: Way, seed: u8) -> Self {
         Self::with(way, seed, TIMING)
     }
@@ -85,7 +85,7 @@ impl Node {
         self.open_to(to.peer()).await
     }
 
-    /// Over its own transport and no other.
+    /// Opens a stream over this node's transport, without fallback.
     async fn open_to(&self, peer: Peer) -> Result<Stream, NetError> {
         let opening = async {
             match self.way {
@@ -115,7 +115,7 @@ impl Node {
             .unwrap()
     }
 
-    /// A stream from here to `to`, seen from both ends.
+    /// Opens a stream to `to` and returns both ends.
     async fn pair(&self, to: &Node) -> (Stream, Stream) {
         let mut near = self.open(to).await.unwrap();
         near.send(&()).await.unwrap();
@@ -168,7 +168,7 @@ over_both!(
     a_peer_that_vanishes_is_noticed,
 );
 
-/// Waits until `condition` holds; there is nothing to be notified by for what the library counts.
+/// Polls until `condition` holds, because the library's counters send no notifications.
 async fn until(what: &str, condition: impl Fn() -> bool) {
     let reached = timeout(DEADLINE, async {
         while !condition() {
@@ -210,10 +210,10 @@ async fn frames_and_bytes_travel_both_ways(way: Way) {
     assert_eq!(sending.await.unwrap().unwrap(), None);
 }
 
-/// It is more than one chunk, and more than the buffers between the two take at once.
+/// The piece exceeds one chunk and the buffers between the two sides.
 async fn a_frame_and_the_largest_piece_end_together(way: Way) {
     let (a, b) = (Node::start(way, 1), Node::start(way, 2));
-    // Making it takes so long on a busy machine that a connection would be given up meanwhile.
+    // Build the piece first. On a busy machine this takes long enough for a connection to time out.
     let piece: Bytes = (0..PieceSize::MAX_BYTES).map(|at| (at / 7) as u8).collect();
     let (mut near, mut far) = a.pair(&b).await;
     let sent = piece.clone();
@@ -249,7 +249,8 @@ async fn lengths_are_checked_before_memory_is_taken(way: Way) {
     let huge = near.send(&vec![0u8; FRAME_BYTES_MAX]).await;
     assert!(matches!(huge, Err(NetError::FrameTooLong { bytes }) if bytes > FRAME_BYTES_MAX));
 
-    // The announced bytes are never sent: whoever waited for them, or took memory for them, would not answer.
+    // The announced bytes are never sent, so a receiver that waited or allocated for them would
+    // hang.
     near.send_bytes(Bytes::from_static(&[0xff; 4]))
         .await
         .unwrap();
@@ -319,7 +320,7 @@ async fn many_callers_share_one_connection() {
         assert_eq!(usize::from(open.await.unwrap()), number);
     }
     assert_eq!(a.dialled(), 1);
-    // And in the other direction on the same one.
+    // The other direction uses the same connection.
     let _streams = b.pair(&a).await;
     assert_eq!((b.dialled(), a.connections(), b.connections()), (0, 1, 1));
 }
@@ -382,10 +383,10 @@ async fn a_peer_that_vanishes_is_noticed(way: Way) {
     near.send(&1u8).await.unwrap();
     let mut far = b.accept().await.stream;
     assert_eq!(far.receive().await.unwrap(), Some(1u8));
-    // The runtime goes first, so that nothing is left to say goodbye.
+    // Stop the runtime first, so that the peer cannot close its connections.
     runtime.shutdown_background();
     let gone = timeout(DEADLINE, near.receive::<u8>()).await.unwrap();
-    // A process that is frozen looks the same: its kernel goes on taking what is sent.
+    // A frozen process looks the same: its kernel keeps accepting data.
     assert!(matches!(gone, Err(NetError::Silent)), "{gone:?}");
     assert!(matches!(near.send(&1u8).await, Err(NetError::Silent)));
     drop((far, b));
@@ -452,7 +453,7 @@ async fn an_unused_connection_is_closed_and_a_used_one_is_not(way: Way) {
         Node::with(way, 3, timing),
     );
     let (mut near, mut far) = a.pair(&b).await;
-    // The witness that the time has passed.
+    // This connection closing proves that the timeout has passed.
     drop(a.pair(&c).await);
     until("the unused connection is closed", || c.connections() == 0).await;
     near.send(&5u8).await.unwrap();
@@ -470,7 +471,7 @@ async fn an_ipv6_socket_serves_ipv4_peers_under_their_own_address(way: Way) {
     let (ring, a) = (ring(1), Node::start(way, 1));
     let key = key(&ring, 2);
     let listen = "[::]:0".parse().unwrap();
-    // A machine without IPv6 cannot show this.
+    // The test is skipped on a machine without IPv6.
     let mode = if way == Way::Tcp {
         Mode::Tcp
     } else {
@@ -515,7 +516,7 @@ async fn a_peer_with_too_many_streams_is_full() {
     };
     assert!(matches!(full, NetError::Full));
     assert_eq!(streams.len(), 256);
-    // Streams that are over at both ends make room, which is told to the other side in batches.
+    // Finished streams free capacity, which is announced to the peer in batches.
     for mut done in streams.drain(..64) {
         done.finish();
         let mut far = b.accept().await.stream;

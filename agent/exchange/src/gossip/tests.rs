@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-//! Real sockets on loopback.
+//! Gossip over real sockets on loopback.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -9,7 +9,7 @@ use darter_tracker::{Digest, PieceSize};
 
 use super::*;
 
-/// Within this everything here must happen; it takes well under a second where nothing else runs.
+/// The timeout for every wait. Each takes well under a second on an idle machine.
 const PATIENCE: Duration = Duration::from_secs(8);
 
 struct Node {
@@ -51,7 +51,7 @@ async fn until(node: &Node, what: &str, done: impl Fn(&Roster) -> bool) {
     );
 }
 
-/// Waits for an event to arrive and for what it changes.
+/// Waits for events until `done` is true.
 async fn until_heard(node: &Node, done: impl Fn(&Gossip) -> bool) {
     let mut events = node.gossip.events();
     let waiting = async {
@@ -190,7 +190,7 @@ async fn a_taken_address_is_an_error() {
     assert!(matches!(start(&settings), Some(GossipError::Advertise(_))));
 }
 
-/// Lines that this thread logs.
+/// Captures the lines that this thread logs.
 #[derive(Clone, Default)]
 struct Log(Arc<std::sync::Mutex<Vec<u8>>>);
 
@@ -229,7 +229,7 @@ impl Log {
 async fn a_node_that_nobody_answers_says_so_seldom_and_once_when_it_is_over() {
     let log = Log::default();
     let _captured = log.capture();
-    // It takes what comes, and keeps silent.
+    // A seed that receives datagrams but never responds.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let asked = silent.local_addr().unwrap();
     let node = start("lab", 1, BTreeSet::from([asked]));

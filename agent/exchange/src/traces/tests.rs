@@ -19,7 +19,7 @@ fn who_gets_and_who_gives_write_into_one_trace() {
     assert!(ids != Ids::of(&other, getter) && ids != Ids::of(&task, NodeId::from_bytes([4; 16])));
 }
 
-/// As the specification has it: https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding
+/// Follows the specification: https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding
 #[test]
 fn spans_are_written_as_collectors_read_them() {
     let began = UNIX_EPOCH + Duration::from_nanos(1_700_000_000_000_000_001);

@@ -1,4 +1,4 @@
-//! What the store believes to have is what is on the disk, whatever was done.
+//! The store's index matches the disk after any sequence of operations.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,17 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// What may happen to one of some blobs, or to all.
+/// An operation on one blob or on the whole store.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// It is pulled, and whole.
+    /// The blob is pulled completely.
     Store(usize),
     /// A pull ends after its first piece.
     Begin(usize),
     Use(usize),
     Remove(usize),
     Discard(usize),
-    /// Somebody else removes its files.
+    /// The blob's files are deleted externally.
     Lose(usize),
     /// Time passes.
     Sweep(u64),
@@ -38,7 +38,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..25)
 }
 
-/// Files with bytes, by their path, and their lengths.
+/// Returns the length of each data file, by path.
 fn files(dir: &Path) -> BTreeMap<PathBuf, u64> {
     let mut found = BTreeMap::new();
     let mut folders = vec![dir.join("partial"), dir.join("blobs")];
@@ -54,7 +54,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, u64> {
     found
 }
 
-/// Compares the books with the files. Nothing may be under way.
+/// Compares the index with the files. No job may be running.
 fn compare(dir: &Path, store: &Store) -> Result<(), TestCaseError> {
     let index = lock(&store.index);
     let known: BTreeMap<PathBuf, u64> = index
@@ -116,7 +116,7 @@ proptest! {
                     }
                 }
                 settled(&store.context).await;
-                // What was removed behind its back is noticed by then.
+                // A sweep detects external deletions.
                 store.sweep_at(Instant::now());
                 compare(dir.path(), &store)?;
             }

@@ -1,10 +1,10 @@
-//! What a container runtime keeps.
+//! Blobs that are borrowed from a container runtime.
 
 use std::fs::{create_dir_all, remove_file, write};
 
 use super::*;
 
-/// A runtime's blobs in a directory of their own.
+/// A runtime's blobs in their own directory.
 struct Runtime(tempfile::TempDir);
 
 impl Runtime {
@@ -24,7 +24,7 @@ impl Runtime {
             .join(content.task.digest().hex())
     }
 
-    /// A cache with room for two pieces of its own.
+    /// Opens a cache with space for two pieces of its own.
     fn open(&self, dir: &Path) -> Arc<Store> {
         let runtime_blobs = Some(self.0.path().to_owned());
         let settings = Settings {
@@ -81,7 +81,7 @@ async fn it_is_given_from_where_it_is_for_as_long_as_it_is_there() {
         assert!(read == content.bytes && error.is_none());
         drop(blob);
         settled(&store.context).await;
-        // A restart knows it without reading it.
+        // A restart recovers the blob without reading it.
         drop(store);
         store = runtime.open(dir.path());
     }
@@ -117,7 +117,7 @@ async fn what_is_not_what_its_name_says_is_given_to_nobody() {
         .await;
     assert!(matches!(refused, Err(StoreError::Poisoned)), "{refused:?}");
     assert!(store.find(&wrong.task).is_none());
-    // One that changes later is found out when it is asked for, and its file is left alone.
+    // A later change is detected on the next read, and the runtime's file is left alone.
     write(runtime.file(&changed), &wrong.bytes).unwrap();
     let piece = store
         .find(&changed.task)

@@ -1,4 +1,4 @@
-//! What was compared of late is not compared again, and what the disk changes is found all the same.
+//! Recently verified pieces are not verified again, but disk corruption is still detected.
 
 use super::*;
 
@@ -22,7 +22,7 @@ async fn what_was_compared_counts_until_the_file_changes() {
         .set_modified(long_ago)
         .unwrap();
     blob.piece(PieceIndex(1)).await.unwrap();
-    // Nobody has had the files open meanwhile.
+    // The files were closed in the meantime.
     assert_eq!(checked(), [false, true, false]);
     assert_eq!(checked(), [false, true, false]);
     flip(&file, PIECE);
@@ -38,7 +38,7 @@ async fn a_piece_that_the_disk_has_changed_makes_no_blob_a_wrong_one() {
     let (dir, store) = cache();
     let content = Content::new(3 * PIECE, 2);
     let blob = content.begin(&store);
-    // As long as they are open, what was written counts as compared.
+    // Written pieces count as verified while the files are open.
     let _files = blob.files().unwrap();
     content.write(&blob, 1).await;
     content.write(&blob, 2).await;

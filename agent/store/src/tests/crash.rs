@@ -1,12 +1,13 @@
-//! Kills, power cuts and rot.
+//! Kills, power cuts and disk corruption.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// What another process would find if this one were killed now: the kernel has the same files.
+/// Copies the files that another process would find if this one were killed now.
 ///
-/// Copying takes time and a kill does not, so nothing is moved meanwhile; a move cut in two is a test of its own.
+/// Unlike a kill, copying takes time, so moves are blocked meanwhile. An interrupted move has its
+/// own test.
 fn snapshot(store: &Store, from: &Path) -> tempfile::TempDir {
     let _disk = lock(&store.context.disk);
     fn copy(from: &Path, to: &Path) {
@@ -68,7 +69,7 @@ proptest! {
                 let killed = snapshot(&store, dir.path());
                 let store = open(killed.path());
                 assert_eq!(held(&store, &content), written.iter().copied().collect::<Vec<_>>());
-                // And goes on to the end from there.
+                // The download resumes from there.
                 let blob = content.begin(&store);
                 let mut reader = blob.reader(0..length);
                 content.write_all(&blob).await;
@@ -85,7 +86,7 @@ proptest! {
         let content = Content::new(u64::from(pieces) * PIECE - 3, 2);
         let dir = tempfile::tempdir().unwrap();
         block_on(async {
-            // The last piece is missing, so that the blob stays a partial.
+            // Omit the last piece, so that the blob stays partial.
             let store = open(dir.path());
             let blob = content.begin(&store);
             for piece in 0..pieces - 1 {
@@ -105,7 +106,7 @@ proptest! {
         for flipped in flips {
             let at = flipped.index(((pieces - 1) as u64 * PIECE) as usize) as u64;
             flip(&path(dir.path(), &content, Place::Partial), at);
-            // Two flips of one bit heal it, and then nothing is wrong.
+            // A second flip of the same bit restores it.
             let now = std::fs::read(path(dir.path(), &content, Place::Partial)).unwrap();
             let piece = (at / PIECE) as u32;
             let range = (u64::from(piece) * PIECE) as usize..((u64::from(piece) + 1) * PIECE) as usize;
@@ -242,7 +243,7 @@ async fn rot_in_a_published_blob_costs_one_piece() {
     let progress = *blob.state().borrow();
     assert_eq!((progress.outcome, progress.lost), (Outcome::Incomplete, 1));
     assert!(!path(dir.path(), &content, Place::Blobs).exists());
-    // The same is found after a kill.
+    // The state is the same after a kill.
     let killed = snapshot(&store, dir.path());
     assert_eq!(held(&open(killed.path()), &content), [0, 2, 3]);
 
@@ -260,7 +261,7 @@ fn a_lost_piece_is_not_written_before_the_blob_is_a_partial_again() {
     let content = Content::new(2 * PIECE, 10);
     let blob = runtime.block_on(content.store(&store));
     flip(&path(dir.path(), &content, Place::Blobs), 1);
-    // Nothing can be moved yet.
+    // Block all moves.
     let disk = lock(&store.context.disk);
     let (mut state, reading) = (blob.state(), Arc::clone(&blob));
     runtime.spawn(async move { reading.piece(PieceIndex(0)).await });
@@ -285,7 +286,7 @@ async fn a_reader_never_gives_rot_out() {
     let (dir, store) = cache();
     let content = Content::cut(4 * 1024 * 1024, 1024 * 1024, 9);
     let blob = content.store(&store).await;
-    // In the last chunk of the second piece: none of that piece may leave.
+    // Corrupt the last chunk of the second piece. No part of that piece may be served.
     flip(
         &path(dir.path(), &content, Place::Blobs),
         2 * 1024 * 1024 - 1,
@@ -296,7 +297,8 @@ async fn a_reader_never_gives_rot_out() {
     assert!(error.is_some_and(|error| error.is_disk()));
     assert!(bytes == content.bytes[..1024 * 1024]);
     assert_eq!(reader.offset(), 1024 * 1024);
-    // One that waits for a lost piece hears of it, too, instead of waiting for somebody who does not know.
+    // A reader that waits for a lost piece also gets an error, because the pull does not know of
+    // the loss.
     assert!(matches!(next(&mut reader).await, Err(StoreError::Lost)));
     let mut rest = blob.reader(reader.offset()..u64::MAX);
     content.write(&blob, 1).await;

@@ -1,10 +1,10 @@
-//! A disk that people and time have their way with.
+//! A disk that is emptied, replaced or failing.
 
 use std::fs;
 
 use super::*;
 
-/// Everything below a directory goes, as an operator's `rm -rf DIR/*` has it.
+/// Removes everything below a directory, like an operator's `rm -rf DIR/*`.
 fn empty(dir: &Path) {
     for entry in dir.read_dir().unwrap() {
         let path = entry.unwrap().path();
@@ -16,7 +16,7 @@ fn empty(dir: &Path) {
     }
 }
 
-/// Pulls a blob again from the start, and gives the bytes that a client then gets.
+/// Pulls a blob again from the start, and returns the bytes that a client receives.
 async fn pulled(store: &Arc<Store>, content: &Content) -> Vec<u8> {
     let blob = content.store(store).await;
     drain(&mut blob.reader(0..u64::MAX)).await.0
@@ -38,7 +38,7 @@ async fn who_empties_the_directory_loses_what_was_in_it_and_no_more() {
         settled(&store.context).await;
         remove(&dir);
         assert!(pulled(&store, &new).await == new.bytes);
-        // One that is wanted again is told of at once, the others when somebody looks.
+        // A blob that is requested again is reported at once, the others at the next sweep.
         assert!(pulled(&store, &old).await == old.bytes);
         assert_eq!(removed.try_recv(), Ok(old.task));
         settled(&store.context).await;
@@ -136,7 +136,7 @@ async fn those_who_watch_see_how_full_it_is() {
     );
 }
 
-/// A disk that is mounted after the agent has started, or another one.
+/// The disk is mounted after the agent has started, and then replaced.
 #[tokio::test]
 async fn shares_are_those_of_the_disk_that_the_cache_is_on_now() {
     let top = tempfile::tempdir().unwrap();

@@ -1,9 +1,9 @@
-//! What a reader takes from the page cache by itself.
+//! Inline reads from the page cache.
 
 use super::*;
 use crate::verify;
 
-/// A piece that is not read at once.
+/// A piece size that needs more than one read.
 const LARGE: u64 = 2 * CHUNK_BYTES as u64;
 
 #[tokio::test]
@@ -19,11 +19,11 @@ async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
         large.store(&store).await;
         store.close().await;
     }
-    // A store that was just opened has compared nothing.
+    // A freshly opened store has verified nothing.
     let store = open(dir.path());
     let files = store.find(&content.task).unwrap().files().unwrap();
     if files.read_cached(&Arc::default(), 0, 1).is_none() {
-        // This file system cannot say what is in memory; then everything is read elsewhere.
+        // This file system has no non-blocking reads, so all reads use a blocking thread.
         return;
     }
     let second = PieceIndex(1);
@@ -36,7 +36,7 @@ async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
         content.bytes[offset as usize..offset as usize + 40]
     );
     assert!(files.is_checked(second) && !files.is_checked(PieceIndex(0)));
-    // To the end of the piece and no further, now that it is checked.
+    // The piece is now verified, and the read stops at its end.
     let range = verify::at_hand(&files, &Arc::default(), second, offset, u64::MAX)
         .expect("it is there still");
     assert_eq!(
@@ -44,7 +44,7 @@ async fn a_piece_in_memory_is_compared_and_read_without_another_thread() {
         content.bytes[offset as usize..2 * PIECE as usize]
     );
 
-    // Hashing more than a chunk is for another thread.
+    // Hashing more than a chunk needs a blocking thread.
     let files = store.find(&large.task).unwrap().files().unwrap();
     assert!(verify::at_hand(&files, &Arc::default(), second, LARGE, 40).is_none());
     assert_eq!(
@@ -68,11 +68,11 @@ async fn a_rotten_piece_is_not_at_hand() {
     let blob = content.store(&store).await;
     flip(&path(dir.path(), &content, Place::Blobs), PIECE + 1);
     let files = blob.files().unwrap();
-    // Far from the flipped bit, but of the same piece.
+    // Far from the flipped bit, but in the same piece.
     assert!(verify::at_hand(&files, &Arc::default(), PieceIndex(1), 2 * PIECE - 8, 8).is_none());
     assert!(!files.is_checked(PieceIndex(1)));
     assert!(verify::range(&files, PieceIndex(1), 2 * PIECE - 8, 8).is_err());
-    // And it is none of the reader's business how that was found.
+    // The reader gets the same error whichever path detects the corruption.
     let mut reader = blob.reader(0..2 * PIECE);
     let (bytes, error) = drain(&mut reader).await;
     assert!(matches!(error, Some(StoreError::Lost)), "{error:?}");

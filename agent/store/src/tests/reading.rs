@@ -1,4 +1,4 @@
-//! What readers are given, and what they wait for.
+//! The bytes that readers receive, and the conditions that they wait for.
 
 use super::*;
 
@@ -55,7 +55,7 @@ async fn what_was_given_as_it_came_is_compared_with_what_is_stored() {
     content.write(&blob, 0).await;
     assert_eq!(next(&mut right).await.unwrap().unwrap(), whole[100..]);
     assert!(matches!(next(&mut wrong).await, Err(StoreError::Differs)));
-    // A piece that was given to its end is compared before anything of the next one is given.
+    // A piece that was streamed to its end is compared before the next one starts.
     assert_eq!(right.run_ahead(content.piece(1)), content.piece(1));
     assert!(!right.may_run_ahead());
     content.write(&blob, 2).await;
@@ -128,7 +128,7 @@ async fn readers_hear_of_a_discard() {
         write(&blob, 0, content.proof(0), content.piece(0)).await,
         Err(StoreError::Gone)
     ));
-    // The old handle does not harm what came after it.
+    // The old handle does not affect the new blob.
     let again = content.begin(&store);
     content.write(&again, 0).await;
     assert!(blob.piece(PieceIndex(0)).await.is_err());

@@ -1,8 +1,8 @@
-//! What is given from memory, and when it is not.
+//! The in-memory piece cache.
 
 use super::*;
 
-/// Room for four pieces.
+/// Space for four pieces.
 const ROOM: u64 = 4 * PIECE;
 
 fn open_with_memory(dir: &Path) -> Arc<Store> {
@@ -13,7 +13,7 @@ fn open_with_memory(dir: &Path) -> Arc<Store> {
     Store::open(settings, Arc::new(Metrics::default())).unwrap()
 }
 
-/// A blob of which the first is missing, so that it is neither hashed nor whole.
+/// Writes all but the first piece, so that the blob is neither hashed nor complete.
 async fn partial(store: &Arc<Store>, content: &Content) -> Arc<Blob> {
     let blob = content.begin(store);
     for piece in 1..content.geometry.pieces() {
@@ -35,14 +35,14 @@ async fn what_has_just_come_is_given_without_the_disk() {
     let content = Content::new(4 * PIECE + 9, 5);
     let blob = partial(&store, &content).await;
     assert_eq!(remembered(&blob), [1, 2, 3, 4]);
-    // What the disk has become by now does not matter.
+    // Corruption on disk has no effect.
     flip(&path(dir.path(), &content, Place::Partial), 2 * PIECE);
     let (proof, bytes) = blob.piece(PieceIndex(2)).await.unwrap();
     assert_eq!(
         (proof.digest, &bytes),
         (content.proof(2).digest, &content.piece(2))
     );
-    // In the middle of a piece, and to its end.
+    // Read from the middle of a piece to its end.
     let mut reader = blob.reader(2 * PIECE + 5..4 * PIECE + 3);
     assert_eq!(
         next(&mut reader).await.unwrap().unwrap(),
@@ -54,12 +54,12 @@ async fn what_has_just_come_is_given_without_the_disk() {
         content.piece(4)[..3]
     );
     assert_eq!(blob.state().borrow().lost, 0);
-    // It is not written again, and nothing of it is remembered once it is whole.
+    // The piece is not rewritten, and a complete blob leaves the memory cache.
     assert!(content.write(&blob, 0).await);
     outcome(&blob, Outcome::Complete).await;
     settled(&blob.context).await;
     assert!(remembered(&blob).is_empty());
-    // The flipped bit was hashed from memory. Whoever opens the files later finds it.
+    // The hash used the copy in memory. The flipped bit is detected when the files are reopened.
     drop((reader, blob, store));
     let store = open(dir.path());
     let blob = store.find(&content.task).unwrap();
@@ -80,7 +80,7 @@ async fn memory_is_bounded_and_what_was_used_last_stays() {
         (remembered(&first), remembered(&second)),
         (vec![1, 4], vec![1, 2])
     );
-    // More than half of all there is room for.
+    // A piece that exceeds half of the capacity.
     let large = Content::cut(2 * 4 * PIECE, 4 * PIECE, 3);
     let large = partial(&store, &large).await;
     assert!(remembered(&large).is_empty());
@@ -96,7 +96,7 @@ async fn nothing_of_what_is_wrong_or_gone_is_given() {
     let store = open_with_memory(dir.path());
     let content = Content::new(3 * PIECE, 6);
     let blob = partial(&store, &content).await;
-    // Somebody vouched for other bytes than the blob's.
+    // A member signed the wrong bytes.
     let wrong = Bytes::from(vec![7; PIECE as usize]);
     assert!(write(&blob, 0, proof_of(&wrong), wrong).await.unwrap());
     outcome(&blob, Outcome::Poisoned).await;
@@ -107,7 +107,7 @@ async fn nothing_of_what_is_wrong_or_gone_is_given() {
         Err(StoreError::Poisoned)
     ));
     store.discard(&content.task);
-    // The blob that takes its place knows nothing of it.
+    // The replacement blob inherits nothing from the old one.
     let anew = partial(&store, &content).await;
     assert_eq!(remembered(&anew), [1, 2]);
     store.discard(&content.task);

@@ -1,4 +1,4 @@
-//! Limits, eviction and what is told of it.
+//! Limits, eviction and removal notifications.
 
 use super::*;
 
@@ -72,7 +72,7 @@ async fn what_is_in_use_stays_and_nothing_is_evicted_in_vain() {
     let small = Content::new(PIECE, 6);
     drop(small.begin(&store));
     assert_eq!(present(&store, &[&a, &b]), [true, false]);
-    // A use by a reader or a pull outlasts idleness.
+    // A blob held by a reader or a pull never expires.
     store.sweep_at(Instant::now() + Duration::from_secs(3600));
     assert!(
         store.find(&a.task).is_some()
@@ -135,7 +135,7 @@ async fn the_order_of_use_survives_a_restart() {
         drop(b.store(&store).await);
         store.close().await;
     }
-    // As after an hour in which only `a` was used, and a night switched off.
+    // Simulate an hour in which only `a` was used, followed by a night of downtime.
     for (content, hours) in [(&a, 10), (&b, 11)] {
         let journal = path(dir.path(), content, Place::Blobs).with_extension("pieces");
         let file = std::fs::File::options().write(true).open(journal).unwrap();
@@ -165,7 +165,7 @@ async fn another_cut_replaces_a_partial_that_nobody_uses() {
     drop((blob, refused));
     settled(&store.context).await;
     let blob = large.store(&store).await;
-    // A blob that is there is there, however somebody would have cut it.
+    // A complete blob is returned regardless of the requested layout.
     assert!(Arc::ptr_eq(&small.begin(&store), &blob));
     let longer = Geometry::new(5 * PIECE, small.geometry.piece_size()).unwrap();
     assert!(matches!(

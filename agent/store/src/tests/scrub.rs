@@ -1,4 +1,4 @@
-//! What the disk changes is found before anybody asks for it.
+//! Scrubbing finds disk corruption before a client does.
 
 use super::*;
 
@@ -33,7 +33,7 @@ async fn a_flipped_bit_is_found_in_what_nobody_reads() {
     );
     assert!(store.take_damaged().is_empty(), "it is told once");
 
-    // With the piece it is whole again.
+    // Rewriting the piece completes the blob again.
     let blob = rotten.begin(&store);
     assert!(rotten.write(&blob, 1).await);
     outcome(&blob, Outcome::Complete).await;

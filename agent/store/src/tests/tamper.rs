@@ -1,4 +1,4 @@
-//! A directory that is not as we left it.
+//! A cache directory that was tampered with.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 
@@ -103,7 +103,7 @@ async fn s5_links_under_a_blobs_name_are_not_followed() {
     let blob = content.store(&store).await;
     assert!(drain(&mut blob.reader(0..u64::MAX)).await.0 == content.bytes);
     assert_eq!(std::fs::read(&victim).unwrap(), b"precious");
-    // In the place of a published blob: what the link leads to is never read.
+    // A link that replaces a published blob is never followed.
     let published = path(dir.path(), &content, Place::Blobs);
     std::fs::remove_file(&published).unwrap();
     symlink(&victim, &published).unwrap();
@@ -136,7 +136,7 @@ async fn files_that_are_removed_under_us_are_not_held() {
     let whole_blob = whole.store(&store).await;
     let part_blob = part.begin(&store);
     part.write(&part_blob, 0).await;
-    // Open files are still good.
+    // Wait for the files to close, because open files would stay readable.
     settled(&store.context).await;
     std::fs::remove_file(path(dir.path(), &whole, Place::Blobs)).unwrap();
     std::fs::remove_file(path(dir.path(), &part, Place::Partial).with_extension("journal"))
@@ -153,12 +153,12 @@ async fn files_that_are_removed_under_us_are_not_held() {
         assert_eq!(blob.state().borrow().outcome, Outcome::Gone);
     }
     assert_eq!(walk(dir.path()), Vec::<std::path::PathBuf>::new());
-    // And the cache goes on.
+    // The cache keeps working.
     let again = whole.begin(&store);
     assert!(again.held().is_empty());
 }
 
-/// The files below a directory.
+/// Returns the files below a directory.
 fn walk(dir: &Path) -> Vec<std::path::PathBuf> {
     let mut files = Vec::new();
     for entry in dir.read_dir().unwrap() {
@@ -172,7 +172,7 @@ fn walk(dir: &Path) -> Vec<std::path::PathBuf> {
     files
 }
 
-/// Puts files that fail into the place of a blob's own, for as long as what is returned lives.
+/// Replaces a blob's files with failing ones until the returned value is dropped.
 fn sabotage(blob: &Arc<Blob>, bytes: std::fs::File, journal: std::fs::File) -> Arc<Files> {
     let files = Arc::new(Files::new(
         *blob.task(),
@@ -208,7 +208,7 @@ async fn a_disk_that_takes_no_writes_is_told_from_a_peer_that_lies() {
         assert!(blob.held().is_empty());
         drop(files);
     }
-    // The piece was not claimed for ever.
+    // The failed writes do not block the piece.
     content.write_all(&blob).await;
     outcome(&blob, Outcome::Complete).await;
 }

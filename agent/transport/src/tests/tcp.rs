@@ -1,13 +1,13 @@
-//! What is particular to TCP: connections are used again, and QUIC takes over where TCP does not get through.
+//! Behaviour specific to TCP: connection reuse, and the fallback to QUIC.
 
 use darter_common::metrics::TcpFallbackLabel;
 
 use super::*;
 
-/// What the pool allows per peer.
+/// The pool's limit per peer.
 const LINKS_PER_PEER: usize = 16;
 
-/// A member with the given mode, whose streams are opened as the agent does.
+/// Starts a member in `mode` that opens streams as the agent does.
 fn with_mode(mode: Mode, seed: u8) -> (Transport, Arc<Metrics>, Peer) {
     with_timing(mode, seed, TIMING)
 }
@@ -31,7 +31,7 @@ fn fallbacks(metrics: &Metrics, reason: TcpFallback) -> u64 {
         .get()
 }
 
-/// A whole exchange on a stream from `a` to `b`; where it was seen to come from.
+/// Runs a complete exchange from `a` to `b`, and returns the source address that `b` saw.
 async fn exchange(a: &Node, b: &Node) -> SocketAddr {
     let mut near = a.open(b).await.unwrap();
     near.send(&7u8).await.unwrap();
@@ -52,14 +52,14 @@ async fn a_connection_is_used_again_after_a_whole_exchange() {
     let (a, b) = (Node::start(Way::Tcp, 1), Node::start(Way::Tcp, 2));
     let first = exchange(&a, &b).await;
     for _ in 0..20 {
-        // Its end is cleared up in the background.
+        // The previous stream is cleaned up in the background.
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert_eq!(exchange(&a, &b).await, first);
     }
     assert_eq!((a.connections(), b.connections()), (1, 1));
 }
 
-/// Nothing is said between two streams, which is no silence of the peer.
+/// The pause between two streams does not count as silence.
 #[tokio::test]
 async fn a_connection_that_has_rested_is_used_again() {
     let timing = Timing {
@@ -73,7 +73,7 @@ async fn a_connection_that_has_rested_is_used_again() {
     );
     let first = exchange(&a, &b).await;
     tokio::time::sleep(timing.idle * 2).await;
-    // Long enough for both sides to look whether the other lives.
+    // Pause long enough for both sides to run their liveness checks.
     let mut near = a.open(&b).await.unwrap();
     tokio::time::sleep(timing.keep_alive * 2).await;
     near.send(&7u8).await.unwrap();
@@ -88,7 +88,7 @@ async fn a_connection_that_has_rested_is_used_again() {
 async fn what_breaks_off_in_the_middle_takes_its_connection_with_it() {
     let (a, b) = (Node::start(Way::Tcp, 1), Node::start(Way::Tcp, 2));
     let (near, mut far) = a.pair(&b).await;
-    // More than the buffers between them hold.
+    // The piece exceeds the buffers between the two sides.
     let piece = Bytes::from(vec![1; PieceSize::MAX_BYTES as usize]);
     let sending = tokio::spawn(async move {
         let sent = far.send_bytes(piece).await;
@@ -104,7 +104,7 @@ async fn what_breaks_off_in_the_middle_takes_its_connection_with_it() {
     })
     .await;
 
-    // The other way round: the sender gives up.
+    // This time the sender aborts.
     let (mut near, mut far) = a.pair(&b).await;
     let piece = Bytes::from(vec![1; PieceSize::MAX_BYTES as usize]);
     assert!(
@@ -147,7 +147,7 @@ async fn connections_with_one_peer_are_bounded() {
         streams.push(a.pair(&b).await);
     }
     assert!(matches!(a.open(&b).await, Err(NetError::Full)));
-    // The agent takes QUIC then.
+    // The agent then falls back to QUIC.
     let stream = timeout(DEADLINE, a.transport.open_bulk(b.peer()))
         .await
         .unwrap()
@@ -169,7 +169,7 @@ async fn connections_with_one_peer_are_bounded() {
 async fn where_tcp_is_closed_quic_is_used_at_once_and_from_then_on() {
     let (a, metrics, _) = with_mode(Mode::Auto, 1);
     let (_b, _, peer) = with_mode(Mode::Quic, 2);
-    // The first may find the handshake of QUIC slow, not that of TCP.
+    // On the first attempt, the QUIC handshake may be slow, but the TCP one is not.
     for _ in 0..3 {
         let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
         assert_eq!(stream.way(), Way::Quic);
@@ -187,8 +187,8 @@ async fn where_tcp_is_closed_quic_is_used_at_once_and_from_then_on() {
 #[tokio::test]
 async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
     let (a, metrics, _) = with_mode(Mode::Auto, 1);
-    // The listener takes connections and says nothing: what a dialler sees of it is what it sees of a filter that drops its packets,
-    // but that the socket is connected. The port that is free for UDP may be taken for TCP.
+    // The listener accepts connections and stays silent. Apart from the connected socket, this
+    // looks like a firewall that drops packets. A port that is free for UDP may be in use for TCP.
     let (_b, peer, mute) = (0..PORT_ATTEMPTS)
         .find_map(|_| {
             let (transport, _, peer) = with_mode(Mode::Quic, 2);
@@ -199,7 +199,7 @@ async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
     drop(timeout(DEADLINE, a.open(peer)).await.unwrap().unwrap());
     let begin = std::time::Instant::now();
     let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
-    // What it costs beyond a QUIC stream is a named time, an order of magnitude below this.
+    // The extra delay over a QUIC stream is a constant well below this bound.
     assert!(
         begin.elapsed() < Duration::from_secs(1),
         "{:?}",
@@ -209,7 +209,7 @@ async fn where_tcp_gets_no_answer_quic_is_used_after_some_milliseconds() {
         (stream.way(), fallbacks(&metrics, TcpFallback::Slow)),
         (Way::Quic, 1)
     );
-    // The dial goes on, and nobody else waits for it.
+    // The dial continues, and later callers do not wait for it.
     let begin = std::time::Instant::now();
     let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
     assert!(begin.elapsed() < way::PATIENCE, "{:?}", begin.elapsed());
@@ -230,7 +230,8 @@ async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
             ..TIMING
         },
     );
-    // It lets the other in and says nothing more, as where nothing but the handshake gets through.
+    // This peer accepts the connection and then stays silent, as on a path that passes only the
+    // handshake.
     let (b, _, peer) = with_timing(
         Mode::Auto,
         2,
@@ -252,7 +253,7 @@ async fn after_a_stream_that_stalls_the_next_ones_go_over_quic() {
     assert!(matches!(received, Err(NetError::Silent)), "{received:?}");
     drop(stream);
     let next = async {
-        // The connection is cleared up in the background.
+        // The connection is cleaned up in the background.
         while timeout(DEADLINE, a.open_bulk(peer))
             .await
             .unwrap()
@@ -304,7 +305,7 @@ async fn pieces_go_over_tcp_and_calls_as_they_are_told() {
         );
         let mut bulk = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
         if mode != Mode::Quic && bulk.way() == Way::Quic {
-            // The first dial took longer than somebody waits for it, on a busy machine.
+            // On a busy machine, the first dial took longer than a stream waits.
             until("the connection is there", || {
                 metrics.tcp_connections.get() > 0
             })
@@ -333,7 +334,7 @@ async fn a_slow_handshake_is_dropped_and_one_address_does_not_keep_others_out() 
     for _ in 0..100 {
         slow.push(tokio::net::TcpStream::connect(addr).await.unwrap());
     }
-    // From another address there is room meanwhile.
+    // Another address can still connect.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
     let stream = socket.connect(addr).await.unwrap();
@@ -350,7 +351,7 @@ async fn a_slow_handshake_is_dropped_and_one_address_does_not_keep_others_out() 
     .await
     .unwrap();
     assert!(member.is_ok(), "{member:?}");
-    // And they all end.
+    // All slow connections are closed.
     for mut stream in slow {
         let ended = timeout(
             DEADLINE,

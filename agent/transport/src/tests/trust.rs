@@ -1,4 +1,4 @@
-//! Who is let in, and who is not.
+//! Peer authentication.
 
 use super::*;
 use crate::identity::forge;
@@ -20,18 +20,18 @@ fn member(way: Way, tls: Tls, id: NodeId) -> Node {
     Node::with_tls(way, tls, id, TIMING, 0)
 }
 
-/// A member of another cluster, which has the secret `ring(2)`.
+/// Starts a member of another cluster, with the secret `ring(2)`.
 fn stranger(way: Way, seed: u8) -> Node {
     let ring = ring(2);
     let key = key(&ring, seed);
     member(way, Tls::new(ring, &key).unwrap(), key.id())
 }
 
-/// Refused at both ends, counted at both, and no stream has come through.
+/// Asserts that both ends count the refusal and that no stream was accepted.
 async fn assert_refused(dialler: &Node, listener: &Node, outcome: Result<Stream, NetError>) {
     match outcome {
         Err(NetError::Refused(_) | NetError::RefusedByPeer) => {}
-        // The client's side of the handshake is over before the server has seen its certificate.
+        // The client's handshake completes before the server has checked its certificate.
         Ok(mut stream) => {
             let _ = stream.send(&()).await;
             let refused = timeout(DEADLINE, stream.receive::<()>()).await.unwrap();
@@ -64,7 +64,8 @@ async fn another_cluster_is_refused_in_both_directions(way: Way) {
 }
 
 async fn a_secret_that_only_one_side_has_yet_is_refused_by_the_other(way: Way) {
-    // The dialler already sends under the new secret and still accepts the old; the listener has the old one only.
+    // The dialler sends with the new secret and still accepts the old one. The listener has only
+    // the old one.
     let both = Arc::new(ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap());
     let node = key(&both, 1);
     let (a, b) = (
@@ -95,7 +96,7 @@ async fn another_member_than_the_one_dialled_is_refused(way: Way) {
         }
     );
     assert_refused(&a, &b, Err(refusal.into())).await;
-    // Its right name is served nevertheless.
+    // Dialling the correct id still works.
     let _streams = a.pair(&b).await;
 }
 
@@ -109,7 +110,7 @@ async fn a_forged_certificate_is_refused(way: Way) {
             victim.id(),
         )
     };
-    // The victim's tag on the thief's key, then the victim's whole certificate without the key that belongs to it.
+    // First the victim's tag on the thief's key, then the victim's certificate without its key.
     let copied_tag = || forge::with_tag_of(&thief, &victim.signer());
     let copied_certificate = || forge::with_certificate_of(&thief, &victim);
     let makers: [&dyn Fn() -> identity::Credentials; 2] = [&copied_tag, &copied_certificate];
@@ -149,7 +150,7 @@ async fn assert_refused_by_server(listener: &Node, outcome: Result<Stream, NetEr
     .await;
 }
 
-/// Shows no certificate.
+/// A client that presents no certificate.
 #[derive(Debug)]
 struct Nothing;
 
@@ -162,7 +163,7 @@ impl ResolvesClientCert for Nothing {
     }
 }
 
-/// A client that is no agent, with an agent's configuration changed by `change`; says why it was refused.
+/// Dials with an agent's TLS configuration, modified by `change`, and asserts that it is refused.
 async fn dial_raw(to: &Node, change: impl FnOnce(&mut rustls::ClientConfig)) {
     let ring = ring(1);
     let tls = Tls::new(ring.clone(), &key(&ring, 1)).unwrap();
@@ -209,7 +210,7 @@ async fn dial_tcp(to: &Node, config: rustls::ClientConfig) {
     let told = error
         .get_ref()
         .is_some_and(|inner| inner.is::<rustls::Error>());
-    // Who names no protocol at all is not told why.
+    // A client that offers no protocol gets no alert.
     assert!(
         told || error.kind() == std::io::ErrorKind::UnexpectedEof,
         "{error:?}"
@@ -230,14 +231,15 @@ async fn another_version_of_the_protocol_is_refused(way: Way) {
     for protocols in [vec![b"darter/999".to_vec()], vec![]] {
         let before = b.metrics.peers_refused.get();
         dial_raw(&b, |config| config.alpn_protocols = protocols).await;
-        // The first packet decides, and the server keeps nothing of it: a repetition of it is counted again.
+        // The server keeps no state for a rejected first packet, so a retransmission is counted
+        // again.
         until("it is counted", || b.metrics.peers_refused.get() > before).await;
     }
 }
 
 #[tokio::test]
 async fn sessions_are_not_resumed() {
-    // The client offers to resume; the second connection must show its certificate again all the same.
+    // The client offers to resume, but the second connection must still present its certificate.
     let b = Node::start(Way::Quic, 2);
     let ring = ring(1);
     let tls = Tls::new(ring.clone(), &key(&ring, 1)).unwrap();
