@@ -37,11 +37,11 @@ impl HostPort {
 }
 
 /// Parse errors.
-const URL: &str = "a host is wanted here, as in registry.example.org:5000, not a URL";
+const URL: &str = "expected a host such as registry.example.org:5000, not a URL";
 const PORT: &str = "the port is not a number between 1 and 65535";
 const HOST: &str =
-    "neither a host name nor an IP address (IPv6 addresses with a port stand in brackets)";
-const PATTERN: &str = "a pattern is *.suffix, as in *.example.org";
+    "neither a host name nor an IP address (an IPv6 address with a port needs brackets)";
+const PATTERN: &str = "a pattern must have the form *.suffix, such as *.example.org";
 
 impl FromStr for HostPort {
     type Err = &'static str;

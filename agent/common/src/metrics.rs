@@ -83,7 +83,7 @@ impl Default for Metrics {
             ("arch", std::env::consts::ARCH),
             ("os", std::env::consts::OS),
         ];
-        all.register("build", "What is running", Info::new(build.to_vec()));
+        all.register("build", "Version and platform", Info::new(build.to_vec()));
         let metrics = Self {
             registry_bytes: bytes(
                 all,
@@ -99,18 +99,18 @@ impl Default for Metrics {
             peer_received_bytes: bytes(
                 all,
                 "peer_received",
-                "Piece bytes received from peers and found right",
+                "Verified piece bytes received from peers",
             ),
             peer_wrong_bytes: bytes(
                 all,
                 "peer_wrong",
-                "Piece bytes received from peers and found wrong",
+                "Piece bytes received from peers that failed verification",
             ),
             peer_sent_bytes: bytes(all, "peer_sent", "Piece bytes sent to peers"),
             received_over: bytes(
                 all,
                 "peer_received_over",
-                "Piece bytes received from peers and found right, by transport",
+                "Verified piece bytes received from peers, by transport",
             ),
             sent_over: bytes(
                 all,
@@ -120,7 +120,7 @@ impl Default for Metrics {
             upload_slots: plain(
                 all,
                 "upload_slots",
-                "Pieces that may leave for peers at a time",
+                "Maximum number of concurrent piece uploads",
             ),
             // In both directions.
             tcp_connections: plain(all, "tcp_connections", "Open TCP connections with peers"),
@@ -150,7 +150,7 @@ impl Default for Metrics {
             tunnels: Tunnels::new(bytes(
                 all,
                 "tunnelled",
-                "Those of them that came through tunnels, unread and past the swarm",
+                "Bytes that bypassed the swarm through blind tunnels",
             )),
             misses: Misses::default(),
             ahead: plain(
@@ -161,18 +161,18 @@ impl Default for Metrics {
             unread_bytes: bytes(
                 all,
                 "unread",
-                "Bytes of layers started ahead of a client that then did not ask for them",
+                "Bytes of prefetched layers that the client never requested",
             ),
             // These lookups needed no request to the registry.
             tags_known: plain(
                 all,
                 "tags_known",
-                "Times that the cluster knew what a tag means",
+                "Tag lookups answered by the cluster",
             ),
             files: Files::new(all),
             active_tasks: plain(all, "active_tasks", "Pulls in progress"),
             pieces: plain(all, "pieces", "Pieces stored, by source"),
-            evictions: plain(all, "evictions", "Blobs thrown out of the cache"),
+            evictions: plain(all, "evictions", "Blobs evicted from the cache"),
             poisoned: plain(
                 all,
                 "poisoned_blobs",
@@ -188,13 +188,13 @@ impl Default for Metrics {
             isolations: plain(
                 all,
                 "isolations",
-                "Times that this node failed with everybody and turned to the registry alone",
+                "Times that this node failed to reach any member and used only the registry",
             ),
             gossip_dropped: plain(all, "gossip_dropped", "Gossip datagrams dropped, by reason"),
             gossip_events_dropped: plain(
                 all,
                 "gossip_events_dropped",
-                "Events that this node wanted to gossip and could not",
+                "Gossip events that this node could not send",
             ),
             // The following gauges are sampled, not live.
             cache_usable: plain(all, "cache_usable", "1 while the cache can be used"),
@@ -204,29 +204,29 @@ impl Default for Metrics {
             cache_free_bytes: bytes(
                 all,
                 "cache_free",
-                "Bytes that are free on the file system of the cache",
+                "Free bytes on the cache's file system",
             ),
             runtime_blobs: plain(
                 all,
                 "runtime_blobs",
-                "Blobs of the container runtime that peers can get from here",
+                "Blobs of the container runtime that this node offers to peers",
             ),
             alone: plain(
                 all,
                 "alone",
-                "1 while no member answers although some are sought",
+                "1 while this node is looking for members and none responds",
             ),
-            isolated: plain(all, "isolated", "1 while the registry alone is asked"),
+            isolated: plain(all, "isolated", "1 while this node uses only the registry"),
             // Learned from gossip.
             known_tasks: plain(
                 all,
                 "known_tasks",
-                "Blobs that other members are known to have or to be getting",
+                "Blobs that other members are known to have or to be pulling",
             ),
             holders: plain(
                 all,
                 "holders",
-                "Other members that are known to have a blob or to be getting it, over all blobs",
+                "Other members known to have or to be pulling a blob, summed over all blobs",
             ),
             exposition: registry,
         };

@@ -69,7 +69,7 @@ impl FromStr for Model {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong =
-            || "a model is named as in hf://ORG/MODEL, hf://ORG/MODEL@REVISION/FILE".to_owned();
+            || "expected a name like hf://ORG/MODEL or hf://ORG/MODEL@REVISION/FILE".to_owned();
         let rest = text.strip_prefix(SCHEME).ok_or_else(wrong)?;
         let (kind, rest) = match rest.split_once('/') {
             Some(("datasets", rest)) => ("datasets", rest),

@@ -192,16 +192,26 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn ten_seconds_bring_what_the_limits_say(node in 1u64..2000, own in 1u64..2000, tasks in 1usize..6) {
+        fn ten_seconds_bring_what_the_limits_say(
+            node in 1u64..2000,
+            own in 1u64..2000,
+            tasks in 1usize..6
+        ) {
             let (node, own) = (node << 18, own << 18);
             runtime().block_on(async {
                 let limits = RateLimits::new(node, 0, own);
-                let tasks: Vec<TaskLimit> = std::iter::repeat_with(|| limits.task()).take(tasks).collect();
+                let tasks: Vec<TaskLimit> =
+                    std::iter::repeat_with(|| limits.task()).take(tasks).collect();
                 let came = join_all(tasks.iter().map(moved)).await;
                 let all: u64 = came.iter().sum();
                 let expected = 10 * node.min(own * tasks.len() as u64);
                 // Within 5 %, plus one chunk in flight per task.
-                prop_assert!(all.abs_diff(expected) <= expected / 20 + tasks.len() as u64 * CHUNK, "{} of {}", all, expected);
+                prop_assert!(
+                    all.abs_diff(expected) <= expected / 20 + tasks.len() as u64 * CHUNK,
+                    "{} of {}",
+                    all,
+                    expected
+                );
                 // No task gets more than its fair share while others are waiting.
                 let fair = 10 * own.min(node / tasks.len() as u64);
                 for bytes in came {

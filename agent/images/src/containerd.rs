@@ -1,6 +1,7 @@
 //! Asks containerd for its images, over gRPC on its socket. Both calls only read.
 //!
-//! The messages have the fields of `containerd.services.namespaces.v1` and `containerd.services.images.v1` that are needed here.
+//! The messages have the fields of `containerd.services.namespaces.v1` and
+//! `containerd.services.images.v1` that are needed here.
 
 use std::io;
 use std::path::Path;

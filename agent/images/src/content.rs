@@ -1,4 +1,5 @@
-//! Finds the parts of an image on this node: in the cache, or among the blobs of the container runtime.
+//! Finds the parts of an image on this node: in the cache, or among the blobs of the container
+//! runtime.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;

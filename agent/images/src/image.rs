@@ -1,4 +1,5 @@
-//! Images, their names and their parts. Members send these types to each other, so their fields never change.
+//! Images, their names and their parts. Members send these types to each other, so their fields
+//! never change.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +18,8 @@ const NAME_BYTES_MAX: usize = 700;
 /// image is not listed.
 pub(crate) const PARTS_MAX: usize = 1024;
 
-/// A full name as containerd writes it: `docker.io/library/alpine:3`, or the same with `@` and a digest.
+/// A full name as containerd writes it: `docker.io/library/alpine:3`, or the same with `@` and a
+/// digest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ImageName {
@@ -28,7 +30,7 @@ pub struct ImageName {
 
 /// The text is not a full image name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("an image is named as in registry.example.org/team/app:1.2")]
+#[error("expected an image name such as registry.example.org/team/app:1.2")]
 pub struct NameError;
 
 impl ImageName {

@@ -192,8 +192,8 @@ impl Inventory {
             *asked = Some(Instant::now());
             let problem = answer.map(|listed| *records = listed).err().map(|error| {
                 format!(
-                    "containerd does not list its images at {}: {error}. cache.runtime_socket has to name its socket, and the \
-                     agent's user has to be in the socket's group",
+                    "containerd does not list its images at {}: {error}. cache.runtime_socket has \
+                     to name its socket, and the agent's user has to be in the socket's group",
                     socket.display()
                 )
             });

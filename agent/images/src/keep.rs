@@ -48,13 +48,14 @@ const FETCH_ATTEMPTS: usize = 10;
 pub enum KeepError {
     /// The image is not complete on this node, so no node keeps it.
     #[error(
-        "{0} cannot be kept: it has to fit into this node's cache, and `registries` has to name its registry"
+        "{0} cannot be kept: it has to fit into this node's cache, and `registries` has to name \
+         its registry"
     )]
     NotHere(ImageName),
     /// Too few nodes keep the image. They continue to look for more.
     #[error(
-        "{name} is kept on {kept} of {copies} nodes. More nodes are needed that have room for it: kept images take at most half \
-         of cache.max_size, and none of cache.min_free"
+        "{name} is kept on {kept} of {copies} nodes. More nodes with enough cache space are \
+         needed: kept images take at most half of cache.max_size, and none of cache.min_free"
     )]
     TooFewNodes {
         /// The image.
@@ -66,7 +67,7 @@ pub enum KeepError {
     },
     /// A later order is in force.
     #[error(
-        "a later order for {0} is in force; if nobody gave one, compare the clocks of the nodes"
+        "a later order for {0} is in force; if none was issued, compare the nodes' clocks"
     )]
     Superseded(ImageName),
 }
@@ -309,7 +310,11 @@ impl Keeper {
         );
         for part in &order.image.parts {
             if !self.fetch(*part).await {
-                tracing::warn!(image = %order.image.name, blob = %part.digest, "an image is not kept here: a blob did not come");
+                tracing::warn!(
+                    image = %order.image.name,
+                    blob = %part.digest,
+                    "cannot keep an image: a blob could not be fetched"
+                );
                 self.store.pin(ledger.blobs().into_keys().collect());
                 return KeepReply::Failed;
             }
@@ -349,7 +354,11 @@ impl Keeper {
         self.inventory.set_kept(next.images());
         *ledger = next;
         if let Err(error) = ledger.write(&self.file).await {
-            tracing::warn!(file = %self.file.display(), %error, "the list of kept images will not survive a restart");
+            tracing::warn!(
+                file = %self.file.display(),
+                %error,
+                "the list of kept images will not survive a restart"
+            );
         }
     }
 

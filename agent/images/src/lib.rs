@@ -5,7 +5,7 @@
 //! Reading order:
 //!
 //! 1. `image` defines the types, and [`manifest`] parses manifests.
-//! 2. `inventory` lists the images of this node: those that `containerd` names, and those that clients pulled through the agent.
+//! 2. `inventory` lists this node's images, from `containerd` and from pulls through the agent.
 //!    `content` finds their blobs.
 //! 3. `search` finds an image on other nodes, with the requests in `members`.
 //! 4. `keep` stores an image on a number of nodes.

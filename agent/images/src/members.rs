@@ -1,4 +1,5 @@
-//! The requests about images that members send each other, each on a stream of its own (`docs/wire.md`).
+//! The requests about images that members send each other, each on a stream of its own
+//! (`docs/wire.md`).
 //!
 //! A member whose release lacks these requests closes the stream, which counts as no response.
 

@@ -33,7 +33,8 @@ const FOUND_LIFETIME: Duration = Duration::from_secs(60);
 /// The number of cached surveys and found images. The oldest is evicted and searched for again.
 const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
 
-/// The last survey for a name: when it ended, and its result. The lock is held while the members are asked.
+/// The last survey for a name: when it ended, and its result. The lock is held while the members
+/// are asked.
 type Survey = tokio::sync::Mutex<Option<(Instant, Option<Image>)>>;
 
 /// The images of the cluster.

@@ -22,7 +22,8 @@ pub fn names_of(host: &str) -> impl Iterator<Item = &str> {
 /// these.
 const IMPLIED_PORTS: [u16; 2] = [443, 80];
 
-/// A host and a port. The host is lower-case; an IPv6 address is in its canonical form, without brackets.
+/// A host and a port. The host is lower-case; an IPv6 address is in its canonical form, without
+/// brackets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
     host: String,

@@ -187,7 +187,7 @@ impl Proxy {
             Err(error @ PullError::Poisoned) => Err(Refusal::Wrong(error.into())),
             Err(error) => {
                 let error = chain(&error);
-                tracing::warn!(%digest, error, "the registry delivers a blob instead");
+                tracing::warn!(%digest, error, "falling back to the registry for a blob");
                 self.metrics.fallback(FallbackReason::NoCache);
                 // A client that reads ranges may have learned that the blob is here, and stopped
                 // following redirects.

@@ -33,7 +33,7 @@ pub(super) const SILENT_BODY: Duration = Duration::from_secs(60);
 
 /// A client stalled in the middle of its request.
 #[derive(Debug, thiserror::Error)]
-#[error("the client sent nothing more of its request for {} s", SILENT_BODY.as_secs())]
+#[error("the client's request stalled for {} s", SILENT_BODY.as_secs())]
 pub(super) struct SilentError;
 
 impl SilentError {
@@ -104,7 +104,7 @@ where
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CutError {
     /// The blob's source failed.
-    #[error("the blob could not be delivered to its end")]
+    #[error("the blob could not be delivered completely")]
     Source(#[source] BoxError),
     /// The stream ended before the promised length.
     #[error("the blob ended {missing} bytes early")]
@@ -116,7 +116,7 @@ pub(super) enum CutError {
     #[error("the registry's bytes do not match the digest")]
     Wrong,
     /// The stream is longer than the promised length.
-    #[error("the blob is longer than its registry said")]
+    #[error("the blob is longer than its registry reported")]
     Long,
 }
 
@@ -178,7 +178,7 @@ impl Body for BlobBody {
         };
         if let Err(error) = &frame {
             let (task, left, error) = (&this.task, this.left, chain(error));
-            tracing::warn!(%task, left, error, "a client is cut off and has to ask again");
+            tracing::warn!(%task, left, error, "a response was aborted; the client must retry");
         }
         Poll::Ready(Some(frame))
     }

@@ -134,7 +134,11 @@ impl Proxy {
             Ok(_) => return Ok(None),
             Err(error @ PullError::Poisoned) => return Err(Refusal::Wrong(error.into())),
             Err(error) => {
-                tracing::warn!(%digest, error = %chain(&error), "the registry delivers a manifest instead");
+                tracing::warn!(
+                    %digest,
+                    error = %chain(&error),
+                    "falling back to the registry for a manifest"
+                );
                 return Ok(None);
             }
         };

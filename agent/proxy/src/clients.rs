@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 use self::places::{Places, Rules};
 use self::pulse::Watched;
 
-/// Pause after a failed accept. The usual cause is too few file descriptors, which passes as connections end.
+/// Pause after a failed accept. The usual cause is too few file descriptors, which passes as
+/// connections end.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Spawns the future from `begin` for each client of a port, until `stop`. Returns the connections

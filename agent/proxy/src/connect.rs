@@ -58,7 +58,7 @@ impl Proxy {
         arrival: &Arrival,
     ) -> Result<Response<AnswerBody>, Refusal> {
         let Some(slot) = &arrival.upgrade else {
-            return Err(Refusal::Malformed("a tunnel has no tunnels inside"));
+            return Err(Refusal::Malformed("tunnels cannot be nested"));
         };
         let address = target(request.uri())?;
         let upgrade = hyper::upgrade::on(&mut request);
@@ -110,7 +110,7 @@ impl Proxy {
         let client = match client.await {
             Ok(client) => TokioIo::new(client),
             Err(error) => {
-                tracing::debug!(%error, "a client left before its tunnel was made");
+                tracing::debug!(%error, "a client disconnected before its tunnel was established");
                 return;
             }
         };
@@ -155,7 +155,7 @@ impl Proxy {
                     };
                     self.metrics.misses.note(&asked, Miss::Distrusted, "");
                 }
-                tracing::info!(%host, error = %chain(&error), "a client's TLS could not be ended here");
+                tracing::info!(%host, error = %chain(&error), "cannot terminate a client's TLS");
             }
         }
     }
@@ -169,7 +169,7 @@ fn target(uri: &Uri) -> Result<Endpoint, Refusal> {
         .filter(|_| uri.scheme().is_none())
         .map_or("", |authority| authority.as_str());
     Endpoint::parse(authority, None)
-        .map_err(|_| Refusal::Malformed("CONNECT names a host and a port"))
+        .map_err(|_| Refusal::Malformed("CONNECT requires a host and a port"))
 }
 
 /// Exposes private functions of `proxy` to the targets in `fuzz/`.

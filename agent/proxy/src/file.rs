@@ -263,7 +263,11 @@ impl Proxy {
                     sent.inc_by(bytes.len() as u64);
                 }
                 Err(error) => {
-                    tracing::warn!(file = %name, error = %chain(error), "a client is cut off and has to ask again");
+                    tracing::warn!(
+                        file = %name,
+                        error = %chain(error),
+                        "a response was aborted; the client must retry"
+                    );
                 }
             }
             bytes.map(Frame::data)
@@ -290,7 +294,7 @@ impl Proxy {
 
     /// Logs and counts a fallback to the source.
     fn left_to_source(&self, task: &TaskId, error: &PullError) {
-        tracing::warn!(%task, error = %chain(error), "the source delivers a file instead");
+        tracing::warn!(%task, error = %chain(error), "falling back to the source for a file");
         self.metrics.fallback(FallbackReason::NoCache);
     }
 }

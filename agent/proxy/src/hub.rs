@@ -154,7 +154,7 @@ impl Hub {
         ))
         .ok();
         let url =
-            Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path cannot be asked for"));
+            Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path is invalid"));
         // Clients request the next page of a listing by its absolute URL.
         let here = request
             .headers()
@@ -350,12 +350,15 @@ impl Proxy {
         Err(Refusal::Upstream {
             host,
             fault: Fault::Broken,
-            source: "it redirects without an end".into(),
+            source: "too many redirects".into(),
         })
     }
 
     fn is_same_origin(&self, one: &Uri, other: &Uri) -> bool {
-        matches!((self.upstream.origin_of(one), self.upstream.origin_of(other)), (Ok(one), Ok(other)) if one == other)
+        matches!(
+            (self.upstream.origin_of(one), self.upstream.origin_of(other)),
+            (Ok(one), Ok(other)) if one == other
+        )
     }
 
     /// Returns the hub's own response for a file that the swarm cannot serve.

@@ -549,7 +549,7 @@ impl Proxy {
             return Err(Refusal::Malformed("the URL names no host"));
         };
         let address = Endpoint::parse(authority.as_str(), Some(implied_port(scheme)))
-            .map_err(|_| Refusal::Malformed("the URL's host is none"))?;
+            .map_err(|_| Refusal::Malformed("the URL's host is invalid"))?;
         let tunnelled = arrival.hijacked.as_ref() == Some(&address);
         if arrival.trusted || tunnelled || self.names(&address) {
             return Ok(format!("{scheme}://{address}"));
@@ -580,7 +580,7 @@ fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, 
     let named = match (hosts.next(), hosts.next()) {
         (Some(host), None) => host.to_str().is_ok_and(same),
         (None, _) if request.version() == Version::HTTP_2 && parts.authority.is_some() => true,
-        _ => return Err(Refusal::Malformed("a request has exactly one Host header")),
+        _ => return Err(Refusal::Malformed("a request must have exactly one valid Host header")),
     };
     let as_url = parts
         .scheme
@@ -599,16 +599,16 @@ fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, 
     }
     // HTTP/2 sends the path separately, so it can begin with any character.
     if !request.uri().path().starts_with('/') {
-        return Err(Refusal::Malformed("a request inside a tunnel has a path"));
+        return Err(Refusal::Malformed("a request inside a tunnel must have a path"));
     }
     parts.scheme = Some(Scheme::HTTPS);
     parts.authority = Some(
         tunnel
             .authority(&Scheme::HTTPS)
             .parse()
-            .map_err(|_| Refusal::Malformed("the tunnel's host is none"))?,
+            .map_err(|_| Refusal::Malformed("the tunnel's host is invalid"))?,
     );
-    Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path cannot be asked for"))
+    Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path is invalid"))
 }
 
 /// Converts a client's request for forwarding to its URL.

@@ -167,7 +167,7 @@ impl Proxy {
             if drained.await.is_err() {
                 tracing::info!(
                     connections = connections.len(),
-                    "cutting clients that did not finish in time"
+                    "disconnecting clients that did not finish in time"
                 );
                 connections.shutdown().await;
             }
@@ -250,7 +250,7 @@ impl Proxy {
             async move {
                 if twice {
                     let refusal =
-                        Refusal::Malformed("a request has a length or chunks, and not both");
+                        Refusal::Malformed("a request must not have both a length and chunks");
                     return Ok(respond::refuse(&refusal, &proxy.metrics));
                 }
                 let is_last = is_last(&request);

@@ -44,7 +44,7 @@ pub struct MirrorSettings {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MirrorError {
     /// Not a URL with scheme http or https.
-    #[error("the mirrored registry is written https://host[:port]")]
+    #[error("the mirrored registry must have the form https://host[:port]")]
     Url,
     /// The URL has more than a scheme and a host.
     #[error("the mirrored registry's URL has a path, a query or a user")]
@@ -280,7 +280,7 @@ impl Mirror {
         if !query.is_empty() {
             path = format!("{path}?{query}");
         }
-        let malformed = |_| Refusal::Malformed("the path cannot be asked for");
+        let malformed = |_| Refusal::Malformed("the path is invalid");
         let url = Uri::builder()
             .authority(
                 Authority::try_from(remote.host.authority(&remote.scheme)).map_err(malformed)?,
@@ -288,7 +288,7 @@ impl Mirror {
             .scheme(remote.scheme.clone())
             .path_and_query(PathAndQuery::try_from(path).map_err(malformed)?)
             .build()
-            .map_err(|_| Refusal::Malformed("the path cannot be asked for"))?;
+            .map_err(|_| Refusal::Malformed("the path is invalid"))?;
         let registry = Some(registry.host.authority(&registry.scheme));
         Ok(Mirrored {
             url,

@@ -206,7 +206,8 @@ impl Proxy {
             Refusal::Forbidden { .. } => (
                 Miss::Refused,
                 format!(
-                    "{refusal} for clients of other hosts, unless `registries` or `hijack.hosts` names it"
+                    "{refusal} for clients of other hosts, unless `registries` or `hijack.hosts` \
+                     names it"
                 ),
             ),
             Refusal::Upstream { .. } | Refusal::Unavailable(_) | Refusal::Wrong(_) => {

@@ -94,7 +94,7 @@ impl Index {
             .query()
             .map(|query| format!("?{query}"))
             .unwrap_or_default();
-        let malformed = || Refusal::Malformed("the path cannot be asked for");
+        let malformed = || Refusal::Malformed("the path is invalid");
         if let Some(Package { server, path, .. }) = Package::of(uri.path()) {
             // Local clients may reach any host. Remote clients may reach only hosts that the index
             // links to.

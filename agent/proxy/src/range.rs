@@ -220,7 +220,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_part_is_never_empty_nor_outside(first: u64, last: u64, length in 1u64.., header in "bytes=[0-9, -]{0,12}") {
+        fn a_part_is_never_empty_nor_outside(
+            first: u64,
+            last: u64,
+            length in 1u64..,
+            header in "bytes=[0-9, -]{0,12}"
+        ) {
             let mut specs = vec![Spec::From(first, None), Spec::Last(first.max(1))];
             specs.extend((first <= last).then_some(Spec::From(first, Some(last))));
             if let Wanted::One(spec) = parse(&header) {

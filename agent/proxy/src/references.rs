@@ -40,7 +40,10 @@ fn rewrite(
 /// Returns the URL that the client must request, or `None` if `text` is invalid.
 fn named(text: &str, mirrored: &Mirrored, upstream: &Upstream) -> Option<String> {
     let url: Uri = resolve(&mirrored.url, text).ok()?;
-    let same = matches!((upstream.origin_of(&url), upstream.origin_of(&mirrored.url)), (Ok(one), Ok(other)) if one == other);
+    let same = matches!(
+        (upstream.origin_of(&url), upstream.origin_of(&mirrored.url)),
+        (Ok(one), Ok(other)) if one == other
+    );
     Some(
         same.then(|| mirrored.back(&url))
             .flatten()

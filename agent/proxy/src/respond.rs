@@ -27,27 +27,30 @@ pub(super) enum Refusal {
     Malformed(&'static str),
     /// A mirror request names no registry. The operator or the client must specify one.
     #[error(
-        "this request names no registry (no ns=): set registry_mirror.remote in the agent's configuration to the one that is \
-         meant, or add a port of its own under registry_mirror.listeners"
+        "this request names no registry (no ns=): set registry_mirror.remote in the agent's \
+         configuration to the intended registry, or give it a dedicated port under \
+         registry_mirror.listeners"
     )]
     Unnamed,
     /// The `Host` is unknown and may come from DNS rebinding. The operator must list any custom
     /// names.
     #[error(
-        "this host is not known by that name: add it to node.host_names in the agent's configuration, or ask for an address"
+        "this host is not known by that name: add it to node.host_names in the agent's \
+         configuration, or use an IP address"
     )]
     Renamed,
     /// The port serves only models and packages.
-    #[error("this port serves models below /hf, packages below /pypi, and nothing else")]
+    #[error("this port serves only models under /hf and packages under /pypi")]
     EndpointsAlone,
     /// Models and packages are served only to local clients and on their dedicated port.
     #[error(
-        "models and packages are for this host's own programs: set endpoints.listen to serve them to others, pods for example"
+        "models and packages are served only to this host: set endpoints.listen to serve them to \
+         other clients, such as pods"
     )]
     EndpointsElsewhere,
     /// The ranges cannot be served together. The client can request them one at a time.
     #[error(
-        "too many ranges at once, or the registry alone has the blob: ask for one range at a time"
+        "too many ranges at once, or only the registry has the blob: request one range at a time"
     )]
     Ranges,
     /// The request exceeds the limit on header fields.
@@ -96,7 +99,7 @@ pub(super) enum Refusal {
     #[error("the blob does not match its digest")]
     Wrong(#[source] BoxError),
     /// The client cannot be authorized because the registry is unavailable.
-    #[error("the registry cannot be asked")]
+    #[error("the registry is unavailable")]
     Unavailable(#[source] Arc<OriginError>),
 }
 
@@ -121,7 +124,7 @@ pub(super) enum Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Busy { .. } => "wants to be left alone for a while",
+            Self::Busy { .. } => "asked to retry later",
             Self::Forbidden | Self::Unreachable | Self::Broken => "did not answer",
         })
     }

@@ -147,8 +147,8 @@ fn is_foreign_digest(text: &str) -> bool {
         && encoded.bytes().all(character)
 }
 
-/// The specification's grammar for names: components of lower-case letters and digits, joined by `.`, `_`, `__` or
-/// any number of `-`, separated by single slashes.
+/// The specification's grammar for names: components of lower-case letters and digits, joined by
+/// `.`, `_`, `__` or any number of `-`, separated by single slashes.
 fn is_name(name: &str) -> bool {
     name.len() <= NAME_BYTES_MAX && name.split('/').all(is_component)
 }

@@ -200,7 +200,11 @@ impl Proxy {
         {
             Ok(bytes) => Ok(Some(self.delivered(delivery, None, bytes))),
             Err(error) => {
-                tracing::warn!(part = %request.name, error = chain(&error), "a node has the image, but a part of it did not come");
+                tracing::warn!(
+                    part = %request.name,
+                    error = chain(&error),
+                    "a node has the image, but one of its parts could not be fetched"
+                );
                 Ok(None)
             }
         }

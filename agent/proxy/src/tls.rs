@@ -49,13 +49,13 @@ pub enum TlsError {
     #[error("certificate and key cannot be used together")]
     Pair(#[source] rustls::Error),
     /// The client requested a server name other than its tunnel's host.
-    #[error("the client asked for {0:?}, which its tunnel does not lead to")]
+    #[error("the client requested {0:?}, which is not its tunnel's host")]
     OtherName(String),
     /// The handshake failed; often because the client does not trust the certificate.
     #[error("the handshake failed")]
     Handshake(#[source] std::io::Error),
     /// The client did not finish its handshake in time.
-    #[error("the handshake was not finished in time")]
+    #[error("the handshake timed out")]
     TimedOut,
 }
 

@@ -239,7 +239,8 @@ mod tests {
         for said in HUB {
             let other = if said == HUB[0] { HUB[1] } else { HUB[0] };
             let text = format!(
-                "registries: {{{said}: {{tag_ttl: 1h, insecure_http: true}}, {other}: {{via: 'https://a.org/v2/b'}}}}"
+                "registries: {{{said}: {{tag_ttl: 1h, insecure_http: true}}, {other}: {{via: \
+                 'https://a.org/v2/b'}}}}"
             );
             let config = parse(&text).unwrap();
             let (ttls, front) = (tag_ttls(&config).unwrap(), proxy(&config).unwrap());
@@ -273,8 +274,10 @@ mod tests {
 
     #[test]
     fn the_registries_of_further_ports_are_named() {
-        let text = "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, {listen: \
-                    '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: '127.0.0.1:65004', remote: 'https://docker.io'}]}";
+        let text =
+            "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, \
+             {listen: '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: \
+             '127.0.0.1:65004', remote: 'https://docker.io'}]}";
         let named = proxy(&parse(text).unwrap()).unwrap().registries;
         let opens = |address| {
             named

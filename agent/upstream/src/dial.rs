@@ -70,7 +70,7 @@ pub enum DialError {
         host: String,
     },
     /// The filter rejected all of its addresses. Never retried.
-    #[error("{host} is {reason}, the agent does not connect there")]
+    #[error("{host} is {reason}, which the agent refuses to connect to")]
     Refused {
         /// The requested name.
         host: String,
@@ -88,7 +88,11 @@ pub enum DialError {
     },
     /// No trusted CA signed the host's certificate. Either the configuration lacks the CA, or the
     /// connection is being intercepted.
-    #[error("{host} shows a certificate of no trusted CA; name the CA's file in registries.\"{}\".ca_file", key(host, *port))]
+    #[error(
+        "{host} shows a certificate of no trusted CA; name the CA's file in \
+         registries.\"{}\".ca_file",
+        key(host, *port)
+    )]
     Untrusted {
         /// The name.
         host: String,
@@ -100,7 +104,10 @@ pub enum DialError {
     },
     /// The host answered the TLS handshake with another protocol, usually HTTP. The operator must
     /// fix the configuration.
-    #[error("{host} speaks HTTP, not HTTPS: set insecure_http in registries.\"{}\"", key(host, *port))]
+    #[error(
+        "{host} speaks HTTP, not HTTPS: set insecure_http in registries.\"{}\"",
+        key(host, *port)
+    )]
     Plain {
         /// The name.
         host: String,
@@ -108,7 +115,9 @@ pub enum DialError {
         port: u16,
     },
     /// The proxy from the environment did not connect to the host.
-    #[error("no way to {host} through the proxy {proxy}, which the agent's environment names")]
+    #[error(
+        "cannot reach {host} through the proxy {proxy}, which is set in the agent's environment"
+    )]
     Proxy {
         /// The name.
         host: String,
@@ -118,7 +127,8 @@ pub enum DialError {
         #[source]
         reason: ProxyError,
     },
-    /// The TLS handshake failed, for example because the certificate is another host's or has expired.
+    /// The TLS handshake failed, for example because the certificate is another host's or has
+    /// expired.
     #[error("no trusted TLS connection to {host}")]
     Tls {
         /// The name.

@@ -107,7 +107,7 @@ pub enum OriginError {
     Broken(&'static str),
     /// The blob's length differs from an earlier response or a manifest. The client needs the
     /// registry's own response.
-    #[error("the blob has another length than was said")]
+    #[error("the blob's length differs from the one reported earlier")]
     OtherLength,
     /// The file has changed since it was first checked. The client needs the source's own response.
     #[error("the file has changed at its source")]
@@ -120,13 +120,13 @@ pub enum OriginError {
     #[error("the registry does not serve ranges")]
     NoRange,
     /// The registry stopped sending. May be retried.
-    #[error("the registry sends nothing more")]
+    #[error("the registry stopped sending")]
     Stalled,
     /// The registry answered with a server error. May be retried.
     #[error("the registry answered {0}")]
     Failed(StatusCode),
     /// There was no response.
-    #[error("the registry cannot be asked")]
+    #[error("cannot query the registry")]
     Unreachable(#[source] UpstreamError),
     /// The connection broke in the middle of a body. May be retried.
     #[error("the registry's reply broke off")]
@@ -218,7 +218,7 @@ impl Upstream {
     ) -> Result<RangeBody, OriginError> {
         if bytes.is_empty() || bytes.end > length {
             return Err(OriginError::Broken(
-                "a range outside of the blob was asked for",
+                "the requested range is outside the blob",
             ));
         }
         let (bytes, length) = match origin.part {
@@ -246,12 +246,12 @@ impl Upstream {
             .await?;
         let headers = response.headers();
         if response.status() != StatusCode::OK || is_encoded(headers) {
-            return Err(OriginError::Broken("it is not the file as it is"));
+            return Err(OriginError::Broken("it is not the whole, unencoded file"));
         }
         let length = content_length(headers)?;
         if length.is_none() && !is_chunked(headers) {
             return Err(OriginError::Broken(
-                "its end could not be told from a break",
+                "it has no length or chunking, so truncation would go unnoticed",
             ));
         }
         Ok(self.body(response, length, MAKING_TIMEOUT, permit))
@@ -378,7 +378,7 @@ fn check(
         // Without a length the body is counted as it is read.
         StatusCode::OK if size.is_none_or(|size| size == length) => Ok(()),
         StatusCode::OK => Err(OriginError::OtherLength),
-        _ => Err(OriginError::Broken("its status is not one for a blob")),
+        _ => Err(OriginError::Broken("its status is not valid for a blob")),
     }
 }
 
@@ -470,7 +470,7 @@ impl RangeBody {
                 Ok(None) if self.remaining.is_none_or(|remaining| remaining == 0) => {
                     return Ok(None);
                 }
-                Ok(None) => return Err(OriginError::Broken("it sent fewer bytes than it said")),
+                Ok(None) => return Err(OriginError::Broken("it sent fewer bytes than promised")),
                 // Trailers are irrelevant for a blob.
                 Ok(Some(Ok(frame))) => self.left = frame.into_data().unwrap_or_default(),
             }
@@ -480,7 +480,7 @@ impl RangeBody {
                 .is_some_and(|remaining| self.left.len() as u64 > remaining)
             {
                 return Err(OriginError::Broken(
-                    "it sent more bytes than were asked for",
+                    "it sent more bytes than were requested",
                 ));
             }
         }

@@ -111,7 +111,7 @@ pub enum UpstreamError {
         source: hyper_util::client::legacy::Error,
     },
     /// The host asked for a backoff, so nothing was sent. May be retried afterwards.
-    #[error("{host} wants to be left alone for {retry_after:?}")]
+    #[error("{host} asked to retry after {retry_after:?}")]
     Busy {
         /// The upstream host.
         host: String,
@@ -210,7 +210,7 @@ impl Upstream {
         } = settings;
         let mut insecure = Vec::new();
         for (host, _) in policies.iter().filter(|(_, policy)| policy.insecure_http) {
-            tracing::warn!(registry = %host, "this registry is talked to without TLS, as configured");
+            tracing::warn!(registry = %host, "using plain HTTP for this registry, as configured");
             insecure.push(host.clone());
         }
         insecure.sort_by_key(|pattern| pattern.host.port.is_none());

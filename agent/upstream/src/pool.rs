@@ -41,7 +41,8 @@ const IDLE_MAX: usize = 8;
 /// wait 60 s or more, so the agent closes first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Read buffer per connection, which also bounds a response's head (S26). Registries send heads of 1 to 4 KiB.
+/// Read buffer per connection, which also bounds a response's head (S26). Registries send heads of
+/// 1 to 4 KiB.
 const READ_BYTES_MAX: usize = 64 * 1024;
 
 /// Header fields of a response that are accepted (S26).
@@ -157,7 +158,10 @@ impl tower_service::Service<Uri> for Connector {
             let link = egress.connect(&uri, receive_bytes, ca).await?;
             if let Some(Err(error)) = unheard_max.map(|max| link.end_when_unheard(max)) {
                 // The response's own timeout still applies.
-                tracing::debug!(%error, "a registry that is cut off will be noticed late");
+                tracing::debug!(
+                    %error,
+                    "cannot set TCP timeouts; a lost registry will be detected late"
+                );
             }
             Ok(TokioIo::new(link))
         })

@@ -197,11 +197,11 @@ impl Upstream {
                 .headers()
                 .get(LOCATION)
                 .and_then(|location| location.to_str().ok());
-            let location = location.ok_or(OriginError::Broken("it redirected to nowhere"))?;
+            let location = location.ok_or(OriginError::Broken("its redirect has no location"))?;
             let next = target::resolve(&target.uri, location)
                 .and_then(|url| self.target(&url))
                 .map_err(|_| {
-                    OriginError::Broken("it redirected to what is no http or https URL")
+                    OriginError::Broken("it redirected to an invalid or non-HTTP URL")
                 })?;
             if !has_digest && target.https && !next.https && !next.insecure {
                 return Err(OriginError::Unprotected);

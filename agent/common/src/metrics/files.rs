@@ -53,12 +53,12 @@ impl Files {
             failed: plain(
                 registry,
                 "files_failed",
-                "Those of them that were not sent to their end",
+                "Requested files that were not sent completely",
             ),
-            bytes: bytes(registry, "files_sent", "Bytes sent of them"),
+            bytes: bytes(registry, "files_sent", "Bytes of requested files that were sent"),
             seconds: Histogram::new(SECONDS),
         };
-        let help = "How long files took that were sent to their end";
+        let help = "Duration of complete file transfers";
         registry.register_with_unit("file_duration", help, Unit::Seconds, files.seconds.clone());
         for reason in [
             FileFailure::Refused,

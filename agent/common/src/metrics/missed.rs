@@ -64,17 +64,27 @@ impl fmt::Display for Miss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unruled => {
-                "none of the `rules` matches: add `- {regex: /blobs/sha256}` for images, or one for the URLs of these files"
+                "none of the `rules` matches: add `- {regex: /blobs/sha256}` for images, or one \
+                 for the URLs of these files"
             }
-            Self::Direct => "the configuration leaves it to its source (`direct`; in a file of Dragonfly v1 also where no `proxies` are)",
-            Self::Unusual => "the client asked in a way that only the source can answer",
-            Self::Unsuited => "the source tells no length or no version (ETag), compresses it on the way, or forbids to keep it",
+            Self::Direct => {
+                "the configuration sends it to its source (`direct`, or a Dragonfly v1 file \
+                 without `proxies`)"
+            }
+            Self::Unusual => "only the source can answer this kind of request",
+            Self::Unsuited => {
+                "the source reports no length or no version (ETag), compresses it, or forbids \
+                 caching it"
+            }
             Self::Small => "it is small",
             Self::Uncached => "no pull could begin",
-            Self::Failed => "the source gave no useful answer",
+            Self::Failed => "the source sent no usable response",
             Self::Denied => "the source refuses it",
             Self::Refused => "the agent refuses it",
-            Self::Distrusted => "the client does not trust `hijack.cert`: `docs/runtimes.md` says where it goes",
+            Self::Distrusted => {
+                "the client does not trust `hijack.cert`: `docs/runtimes.md` explains where to \
+                 install it"
+            }
         })
     }
 }

@@ -23,13 +23,13 @@ impl<'de> Visitor<'de> for OwnSpelling {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("names in their own letters")
+        f.write_str("keys in their exact spelling")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self, A::Error> {
         while let Some(name) = map.next_key::<Cow<'_, str>>()? {
             if is_in_other_letters(&name) {
-                return Err(A::Error::custom("a name is in other letters"));
+                return Err(A::Error::custom("a key has the wrong case"));
             }
             map.next_value::<Self>()?;
         }

@@ -78,7 +78,10 @@ impl<C> Places<C> {
         if waiting < self.rules.per_address || is_loopback(client.ip()) {
             self.waiting.push_back((client, connection));
         } else {
-            tracing::debug!(%client, "a client is closed: too many of its address wait already");
+            tracing::debug!(
+                %client,
+                "dropping a client: too many connections from its address are queued"
+            );
         }
     }
 
@@ -149,9 +152,13 @@ impl<C> Places<C> {
         if let Some(place) = self.taken.get_mut(&task) {
             let (client, idle) = (place.client, now - since);
             if !std::mem::replace(&mut self.told, true) {
-                tracing::info!(%client, ?idle, "all places are taken: clients that do nothing give theirs to others");
+                tracing::info!(
+                    %client,
+                    ?idle,
+                    "all connection slots are taken: evicting idle clients"
+                );
             }
-            tracing::debug!(%client, ?idle, "a client gives its place to another");
+            tracing::debug!(%client, ?idle, "evicting an idle client");
             place.goes = true;
             place.task.abort();
         }

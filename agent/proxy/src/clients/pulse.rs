@@ -118,7 +118,7 @@ impl<I> Watched<I> {
             if end <= Instant::now() {
                 return Poll::Ready(Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    "the client reads nothing any more",
+                    "the client has stopped reading",
                 )));
             }
             alarm.as_mut().reset(end);

@@ -38,8 +38,8 @@ impl Distrust {
         let registry = host.authority(&Scheme::HTTPS);
         tracing::warn!(
             %registry,
-            "a client does not trust this agent's certificate: give it the CA of hijack.cert, for docker as \
-             /etc/docker/certs.d/{registry}/ca.crt"
+            "a client does not trust this agent's certificate: give it the CA of hijack.cert, for \
+             docker as /etc/docker/certs.d/{registry}/ca.crt"
         );
         true
     }

@@ -42,7 +42,7 @@ pub enum LeafError {
     #[error("the CA key does not belong to the CA certificate")]
     OtherKey,
     /// A leaf could not be signed, for example because the host is not a valid certificate name.
-    #[error("no certificate can be minted")]
+    #[error("cannot mint a certificate")]
     Mint(#[source] rcgen::Error),
     /// The TLS library rejected a minted leaf. This is a bug.
     #[error("a minted certificate cannot be used")]

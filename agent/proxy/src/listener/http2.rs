@@ -99,7 +99,7 @@ impl Proxy {
                 connection.await
             }
             () = answers.given_up(&self.streams) => {
-                tracing::info!("a client is cut off that reads none of its answers");
+                tracing::info!("disconnecting a client that reads none of its responses");
                 return;
             }
             () = idle(&mut open) => {

@@ -144,7 +144,11 @@ async fn several_ranges_come_in_one_answer_or_are_to_be_asked_for_singly() {
         let content_range = format!("bytes {}-{}/1500", range.start, range.end - 1);
         let kind = "application/octet-stream";
         expected.extend(
-            format!("{line}--{boundary}\r\nContent-Type: {kind}\r\nContent-Range: {content_range}\r\n\r\n").bytes(),
+            format!(
+                "{line}--{boundary}\r\nContent-Type: {kind}\r\n\
+                 Content-Range: {content_range}\r\n\r\n"
+            )
+            .bytes(),
         );
         expected.extend_from_slice(&blob_bytes()[range]);
     }
@@ -271,7 +275,9 @@ async fn blobs_without_length_or_bytes_pass_through() {
                 .map(|seen| seen.method.as_str())
                 .eq(["HEAD", "GET"])
         );
-        assert!(seen.iter().all(|seen| seen.path == hello_path() && seen.headers["host"] == "registry.example"));
+        assert!(seen.iter().all(|seen| {
+            seen.path == hello_path() && seen.headers["host"] == "registry.example"
+        }));
         // Content with the wrong digest never succeeds.
         assert_eq!(proxy.get(&blob_path(), &[]).await.0.status, 502);
         assert_eq!((proxy.opened(), registry.take().len()), (0, 2));

@@ -86,7 +86,8 @@ async fn a_client_that_stops_in_its_request_is_given_up() {
     let mut stops = proxy.dial().await;
     let (start, authority) = (Instant::now(), "registry.example");
     let head = format!(
-        "POST http://{authority}/v2/a/blobs/uploads/ HTTP/1.1\r\nhost: {authority}\r\ncontent-length: 10\r\n\r\n12345"
+        "POST http://{authority}/v2/a/blobs/uploads/ HTTP/1.1\r\nhost: \
+         {authority}\r\ncontent-length: 10\r\n\r\n12345"
     );
     stops.write_all(head.as_bytes()).await.unwrap();
     let mut heard = Vec::new();

@@ -22,7 +22,7 @@ pub enum RefusedAddress {
     #[error("an unspecified address")]
     Unspecified,
     /// A multicast, broadcast or reserved address. Refused even if configured.
-    #[error("not the address of one host")]
+    #[error("not a unicast address")]
     NotUnicast,
     /// A numeric host that parsers interpret differently. Refused whenever a proxy would parse it,
     /// even if configured.
@@ -33,8 +33,8 @@ pub enum RefusedAddress {
     Own,
 }
 
-/// Metadata and credential services of clouds: EC2, ECS, EKS, GCP (all but the last at the same address), Alibaba,
-/// Oracle, Azure's wire server.
+/// Metadata and credential services of clouds: EC2 and GCP (same address), ECS, EKS, Alibaba,
+/// Oracle, and Azure's wire server.
 const METADATA_V4: [Ipv4Addr; 6] = [
     Ipv4Addr::new(169, 254, 169, 254),
     Ipv4Addr::new(169, 254, 170, 2),

@@ -34,7 +34,8 @@ pub struct Proxies {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Unusable {
     #[error(
-        "it is this agent itself; the variable is for the agent's clients, take it out of the agent's own environment"
+        "it is this agent itself; the variable is for the agent's clients, so remove it from the \
+         agent's own environment"
     )]
     Own,
     #[error("it is not the URL of an http or https proxy")]
@@ -66,7 +67,11 @@ impl Proxies {
             match usable(&value, listeners) {
                 Ok(None) => None,
                 Ok(Some(proxy)) => {
-                    tracing::info!(variable = name, proxy = %proxy.uri(), "registries are reached through a proxy");
+                    tracing::info!(
+                        variable = name,
+                        proxy = %proxy.uri(),
+                        "registries are reached through a proxy"
+                    );
                     Some(value)
                 }
                 Err(error) => {

@@ -170,7 +170,8 @@ fn trusting(trusted: [Arc<[CertificateDer<'static>]>; 2]) -> Result<Arc<ClientCo
     );
     let usual = if roots.is_empty() {
         tracing::warn!(
-            "this host has no trusted root certificates: only registries with a ca_file are reachable"
+            "this host has no trusted root certificates: only registries with a ca_file are \
+             reachable"
         );
         None
     } else {

@@ -21,14 +21,14 @@ const HEADERS_MAX: usize = 64;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProxyError {
     /// The proxy is this agent.
-    #[error("it is this agent itself; take it out of the agent's own environment")]
+    #[error("it is this agent itself; remove it from the agent's own environment")]
     Own,
     /// The proxy is unreachable.
     #[error("it cannot be reached")]
     Unreachable(#[source] Box<DialError>),
     /// The proxy's credentials are missing or wrong.
     #[error(
-        "it wants other credentials; they belong into its URL, as in http://USER:PASSWORD@HOST:PORT"
+        "it requires valid credentials; put them in its URL, as in http://USER:PASSWORD@HOST:PORT"
     )]
     Credentials,
     /// The proxy refused or failed to connect to the target.
@@ -38,7 +38,7 @@ pub enum ProxyError {
     #[error("it did not answer within {} s", ANSWER_TIMEOUT.as_secs())]
     Silent,
     /// The proxy sent something other than HTTP, or closed the connection.
-    #[error("it gave no answer that is HTTP")]
+    #[error("it sent no valid HTTP response")]
     Malformed,
 }
 

@@ -216,8 +216,8 @@ async fn a_proxy_that_does_not_help_is_named_with_the_reason() {
             "USER:PASSWORD",
         ),
         (reply(503, &[], b""), "503"),
-        (b"SSH-2.0-x\r\n\r\n".to_vec(), "no answer that is HTTP"),
-        (Vec::new(), "no answer that is HTTP"),
+        (b"SSH-2.0-x\r\n\r\n".to_vec(), "no valid HTTP response"),
+        (Vec::new(), "no valid HTTP response"),
     ] {
         let proxy = Origin::start(move |_| Reply::Close(answer.clone())).await;
         check(&proxy, reason).await;

@@ -80,7 +80,7 @@ async fn a_reply_that_is_something_else_is_told_apart() {
         (reply(200, &[], BLOB), NO_RANGE),
         (
             reply(206, &[("content-range", "bytes 5-9/37")], b"56789"),
-            "the blob has another length than was said",
+            "the blob's length differs from the one reported earlier",
         ),
     ] {
         let text = String::from_utf8_lossy(&wrong).into_owned();
