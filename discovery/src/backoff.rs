@@ -1,14 +1,17 @@
-//! When to ask a source again that could not answer. Pure: the jitter is handed in, the waiting is the caller's.
+//! Retry delays for a failing source. The caller supplies the jitter and does the waiting.
 
 use std::time::Duration;
 
-/// The first wait. Short, since at boot the resolver often comes up within a second of the agent.
+/// The initial delay. It is short because at boot the resolver often starts within a second of the
+/// agent.
 pub(crate) const DELAY_MIN: Duration = Duration::from_millis(250);
 
-/// The longest wait: as long as between two questions to a source that does answer, so that a dead one costs no more.
+/// The maximum delay. It matches the refresh interval of a healthy source, so a dead one costs no
+/// more.
 pub(crate) const DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Waits that double from [`DELAY_MIN`] to a bound, [`DELAY_MAX`] or less, each spread over its upper half.
+/// Delays that double from [`DELAY_MIN`] up to a limit of at most [`DELAY_MAX`]. Each is jittered
+/// over its upper half.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     failures: u32,
@@ -22,7 +25,7 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// For a source that is cheaper to ask: waits that stay below `max`.
+    /// Caps the delays at `max`, for a source that is cheap to query.
     pub(crate) fn up_to(max: Duration) -> Self {
         Self {
             failures: 0,
@@ -30,8 +33,8 @@ impl Backoff {
         }
     }
 
-    /// How long to wait after one more failure. `jitter`, in `0.0..1.0`, keeps a thousand agents that lost their
-    /// resolver at the same moment from asking it at the same moment again; what is outside is taken as the nearest.
+    /// Records a failure and returns the delay. `jitter` is clamped to `0.0..1.0`. It keeps a
+    /// thousand agents that lost their resolver together from retrying together.
     pub(crate) fn failed(&mut self, jitter: f64) -> Duration {
         let full = DELAY_MIN
             .saturating_mul(1u32.checked_shl(self.failures).unwrap_or(u32::MAX))
@@ -45,7 +48,7 @@ impl Backoff {
         full.mul_f64(0.5 + jitter / 2.0)
     }
 
-    /// Forgets the failures.
+    /// Resets the delay.
     pub(crate) fn succeeded(&mut self) {
         self.failures = 0;
     }

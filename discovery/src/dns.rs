@@ -1,7 +1,9 @@
-//! Seeds from a name, as a cluster's DNS serves a headless service: SRV records, else A and AAAA with gossip's port.
+//! Seeds from DNS, as served for a headless service: SRV records, or else A and AAAA records with
+//! the gossip port.
 //!
-//! Read in this order: [`Query`], what is asked; `run`, when; `ask`, how. A name is asked for again when its records run
-//! out. While the resolver does not answer, the last good answer stays; that there are no records is an answer.
+//! [`Query`] describes the lookup, `run` schedules it, and `ask` performs it. A name is resolved
+//! again when its records expire. The last good result is kept while the resolver is unavailable.
+//! An empty result counts as a good one.
 
 mod ask;
 
@@ -15,43 +17,44 @@ use crate::backoff::Backoff;
 use crate::index::SourceId;
 use ask::{Asker, Round};
 
-/// How long all questions of a round may take together: two servers that are tried twice, and some time to spare.
+/// Timeout for all queries of a round: two attempts at each of two servers, plus some margin.
 const ROUND_MAX: Duration = Duration::from_secs(10);
 
-/// The longest wait for a resolver that does not answer. Shorter than for other sources: a question is one packet, and
-/// agents that start while the cluster's DNS does wait for it.
+/// The maximum retry delay. It is shorter than for other sources, because a query is a single
+/// packet and agents that start together with the cluster's DNS depend on it.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// The shortest wait, for records that say that they must not be kept at all: a service of a thousand agents is asked two
-/// thousand times a second then, which a cluster's DNS bears.
+/// The minimum refresh interval, for records with a TTL of zero. A thousand agents then send two
+/// thousand queries a second, which a cluster's DNS can handle.
 const WAIT_MIN: Duration = Duration::from_millis(500);
 
-/// The longest wait, whatever the record says: somebody who moves a service forgets to lower its TTL the day before.
+/// The maximum refresh interval, since operators forget to lower the TTL before moving a service.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Up to this much is added, so that agents that share a resolver do not all come when its record runs out. Small enough
-/// that a change is acted on within the TTL and a second, the time for the answer included.
+/// Maximum jitter, so that agents that share a resolver do not all query when its record expires.
+/// It is small enough that a change takes effect within the TTL plus one second, including the
+/// response time.
 const SPREAD: Duration = Duration::from_millis(250);
 
-/// How long the answer that there is nothing is believed. Negative answers may live for hours, but the name of a service
-/// that is being set up appears within seconds.
+/// How long an empty result is cached. Negative TTLs can be hours, but a new service's name appears
+/// within seconds.
 const NOTHING_MAX: Duration = Duration::from_secs(5);
 
-/// What is asked, and whom.
+/// A name to resolve and the resolvers to use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
-    /// The name, always taken as complete: search lists of the host are not used. One that begins with an underscore, as
-    /// in `_gossip._udp.darter.example.org`, has only SRV records.
+    /// The name, always treated as fully qualified. The host's search list is not used. A name that
+    /// starts with an underscore, such as `_gossip._udp.darter.example.org`, has only SRV records.
     pub name: String,
-    /// The port of addresses that come without one.
+    /// The port for addresses that come without one.
     pub port: u16,
-    /// The resolvers; none: those of the system.
+    /// The resolvers. If empty, the system's are used.
     pub servers: Vec<SocketAddr>,
 }
 
 impl Query {
-    /// The names that may have SRV records, best first. The port's own name first, since a service that names several
-    /// ports has records of all of them under its plain one.
+    /// The names to query for SRV records, best first. The port-specific name comes first, because
+    /// a service with several named ports lists all of them under its plain name.
     fn srv_names(&self) -> Vec<String> {
         let plain = self.name.trim_end_matches('.');
         if plain.starts_with('_') {
@@ -60,7 +63,7 @@ impl Query {
         vec![format!("_gossip._udp.{plain}."), format!("{plain}.")]
     }
 
-    /// What is asked, and of whom: of a cluster's names only the cluster's own resolver knows.
+    /// Describes the name and the resolver, since only a cluster's own resolver knows its names.
     pub(crate) fn describe(&self) -> String {
         let (servers, whose) = match self.servers.as_slice() {
             [] => (ask::system_servers(), "this host's resolver"),
@@ -71,14 +74,14 @@ impl Query {
         format!("the name {} (asked of {})", self.name, asked.trim_end())
     }
 
-    /// The name that may have addresses, if it can have any.
+    /// The name to query for addresses, unless it is SRV-only.
     fn host_name(&self) -> Option<String> {
         let plain = self.name.trim_end_matches('.');
         (!plain.starts_with('_')).then(|| format!("{plain}."))
     }
 }
 
-/// Asks for the name again and again. Ends when nobody listens.
+/// Resolves the name repeatedly until `updates` is closed.
 pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Update>) {
     let mut asker = Asker::default();
     let mut backoff = Backoff::up_to(DELAY_MAX);
@@ -108,11 +111,11 @@ pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Up
                 wait
             }
             Err(failure) => {
-                // Said once per outage; what was known stays with the index.
+                // Log once per outage. The index keeps the previous seeds.
                 if !std::mem::replace(&mut failing, true) {
                     tracing::warn!(name = query.name, %failure, "the seeds' name cannot be asked for, it is tried again");
                 }
-                // The host's resolvers may have changed, and a socket may be what is broken.
+                // The host's resolvers may have changed, or a socket may be broken.
                 asker.reset();
                 backoff.failed(rand::random())
             }
@@ -124,7 +127,7 @@ pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Up
     }
 }
 
-/// How long to wait after an answer. One that lacks something is asked for again as after a failure, if that is sooner.
+/// Returns the delay after a round. An incomplete round is retried with backoff if that is sooner.
 fn next(round: &Round, backoff: &mut Backoff, jitter: f64) -> Duration {
     let lives = if round.seeds.is_empty() {
         round.ttl.min(NOTHING_MAX)
@@ -139,8 +142,7 @@ fn next(round: &Round, backoff: &mut Backoff, jitter: f64) -> Duration {
     wait.min(backoff.failed(jitter))
 }
 
-/// How long to wait before an answer that lives for `ttl` is asked for again. `jitter` is in `0.0..1.0`; what is outside is
-/// taken as the nearest.
+/// Returns the refresh delay for a result with this `ttl`. `jitter` is clamped to `0.0..1.0`.
 fn after(ttl: Duration, jitter: f64) -> Duration {
     let jitter = if jitter.is_nan() {
         0.0

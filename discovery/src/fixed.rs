@@ -1,4 +1,4 @@
-//! Addresses as operators write them: a host, by number or by name, and a port.
+//! Addresses as operators write them: an IP address or host name, and a port.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -6,12 +6,12 @@ use std::str::FromStr;
 
 use darter_common::host::is_host_name;
 
-/// A host, by number or by name, and a port.
+/// An IP address or host name, with a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Address {
     /// An IP address.
     Literal(SocketAddr),
-    /// A name that is looked up, and looked up again.
+    /// A host name, which is resolved periodically.
     Name {
         /// The host name.
         host: String,
@@ -20,13 +20,13 @@ pub enum Address {
     },
 }
 
-/// Why a text names no host and port. The operator's mistake.
+/// An invalid address. This is a configuration error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// There is no port, or it is not a number between 1 and 65535.
+    /// The port is missing or is not a number between 1 and 65535.
     #[error("a port between 1 and 65535 must follow the host, as in host:8002")]
     Port,
-    /// What stands before the port is neither an address nor a host name.
+    /// The host is neither an IP address nor a host name.
     #[error("neither an IP address nor a host name (IPv6 addresses stand in brackets)")]
     Host,
 }

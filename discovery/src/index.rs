@@ -1,13 +1,14 @@
-//! What every source says, and the union of it. Pure: no tasks, no clock.
+//! The seeds of each source and their union. This module uses no tasks or clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-/// Seeds kept of one source. A cluster needs a handful to join; a name with ten thousand addresses must not make every
-/// agent knock at all of them. Beyond it the lowest addresses are kept, so that all agents choose the same.
+/// Limit on seeds per source. Joining takes only a handful, and a name with ten thousand addresses
+/// must not make every agent contact them all. At the limit, the lowest addresses are kept, so all
+/// agents choose the same ones.
 pub(crate) const SEEDS_PER_SOURCE_MAX: usize = 256;
 
-/// One of the sources of an agent, in the order of its configuration.
+/// Identifies a source by its position in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SourceId(pub(crate) usize);
 
@@ -15,15 +16,15 @@ pub(crate) struct SourceId(pub(crate) usize);
 #[derive(Debug)]
 pub(crate) struct Index {
     own: BTreeSet<SocketAddr>,
-    /// Whether this agent is reached on loopback, as in a demonstration, and so may others be.
+    /// Whether this agent listens on loopback, as in a demo. Its peers may then do so too.
     loopback: bool,
     sources: BTreeMap<SourceId, BTreeSet<SocketAddr>>,
     union: BTreeSet<SocketAddr>,
 }
 
 impl Index {
-    /// An index that knows no seeds. The addresses in `own` never count as such, whoever names them, and those on
-    /// loopback only if one of `own` is: to everybody else they are this very host.
+    /// Creates an empty index. Addresses in `own` never count as seeds. Loopback addresses count
+    /// only if one of `own` is on loopback, since they would otherwise point back at this host.
     pub(crate) fn new(own: impl IntoIterator<Item = SocketAddr>) -> Self {
         let own: BTreeSet<_> = own.into_iter().map(canonical).collect();
         let loopback = own.iter().any(|own| own.ip().is_loopback());
@@ -35,7 +36,7 @@ impl Index {
         }
     }
 
-    /// Replaces what `source` said before by `seeds`. Returns the new union of all sources if that changed it.
+    /// Replaces the seeds of `source`. Returns the new union if it changed.
     pub(crate) fn apply(
         &mut self,
         source: SourceId,
@@ -66,7 +67,7 @@ impl Index {
         Some(self.union.clone())
     }
 
-    /// How many addresses some of the sources say.
+    /// Counts the distinct addresses of the sources that match `by`.
     pub(crate) fn found(&self, by: impl Fn(&SourceId) -> bool) -> usize {
         let said = self
             .sources
@@ -76,19 +77,19 @@ impl Index {
         said.collect::<BTreeSet<_>>().len()
     }
 
-    /// Whether it is not this agent's own address, as far as addresses tell.
+    /// Whether the address appears to belong to another agent.
     fn foreign(&self, seed: &SocketAddr) -> bool {
         !self.own.contains(seed) && (self.loopback || !seed.ip().is_loopback())
     }
 }
 
-/// One spelling per address: a resolver may give an IPv4 address in IPv6's clothes.
+/// Normalizes an address, since a resolver may return an IPv4-mapped IPv6 address.
 fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
 }
 
-/// Whether anybody can answer there. Dialling 0.0.0.0 would reach this very host.
+/// Whether the address can belong to a peer. Dialling 0.0.0.0 would reach this host.
 fn reachable(address: &SocketAddr) -> bool {
     let broadcast = matches!(address.ip(), IpAddr::V4(ip) if ip.is_broadcast());
     address.port() != 0
@@ -140,7 +141,7 @@ mod tests {
             "10.0.0.2:0",
         ]);
         assert_eq!(index.apply(SourceId(0), said), None);
-        // Another port of the same host is another agent.
+        // Another port on the same host is another agent.
         assert_eq!(
             index.apply(SourceId(0), seeds(&["10.0.0.1:8003"])),
             Some(seeds(&["10.0.0.1:8003"]))
@@ -173,8 +174,8 @@ mod tests {
     }
 
     proptest! {
-        /// After any sequence of updates the union is that of the last word of every source, own addresses aside, and
-        /// a change is reported exactly when there is one.
+        /// The union always consists of each source's latest update, minus the agent's own
+        /// addresses. A change is reported exactly when there is one.
         #[test]
         fn the_union_is_of_last_words(updates in prop::collection::vec((0..4usize, prop::collection::btree_set(1..12u16, 0..6)), 0..40)) {
             let address = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));

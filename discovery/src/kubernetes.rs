@@ -1,11 +1,11 @@
 //! Seeds from a Kubernetes API server: the endpoints of a service, or all nodes.
 //!
-//! `objects` (pure) is the set of seeds, `follow` is the loop of list and watch: it decides what a failure means, and when there is
-//! nothing to do. Here is what an object says, how a request looks, and what an answer means. `node` is about the node that the agent
-//! runs on, `rollout` about a DaemonSet that has to reach all of them.
+//! This module builds requests, interprets responses and extracts seeds from objects. `objects`
+//! holds the set of seeds. `follow` runs the list-and-watch loop and handles failures. `node` deals
+//! with the agent's own node, and `rollout` with a DaemonSet that must reach every node.
 //!
-//! kube's client is used for the configuration, credentials and TLS. Its own lists and watches read answers of any length
-//! into memory, so those are read here.
+//! kube's client provides configuration, credentials and TLS. Responses are read here, because
+//! kube's own lists and watches buffer them without a size limit.
 
 mod follow;
 mod node;
@@ -34,34 +34,36 @@ pub use node::{untaint, zone};
 use read::{Endpoint, EndpointSlice, Node, Object};
 pub use rollout::finish;
 
-/// The label by which the slices of a service are found, as the API documents it.
+/// The documented label that links endpoint slices to their service.
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
-/// Objects per page of a list. A node with its images, or a slice of a hundred endpoints, has some 20 to 50 KiB.
+/// Objects per list page. A node with its images, or a slice of a hundred endpoints, takes about 20
+/// to 50 KiB.
 const PAGE_OBJECTS: u32 = 100;
 
-/// The largest page that is read: three times what a hundred large objects have.
+/// Maximum page size: three times that of a hundred large objects.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
-/// The largest body of a refusal that is looked at.
+/// Maximum size of an error body that is parsed.
 const STATUS_BYTES_MAX: usize = 64 << 10;
 
-/// How long connecting may take, within [`follow::ANSWER_MAX`].
+/// The connect timeout, which counts towards [`follow::ANSWER_MAX`].
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// What is watched, and how the API server is reached.
+/// The objects to watch and the way to reach the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
-    /// What is watched.
+    /// The objects to watch.
     pub what: Watched,
-    /// The port of nodes, and of endpoints whose slice has no port of that name.
+    /// The port for nodes, and for endpoints whose slice has no gossip port.
     pub port: u16,
-    /// How the server is reached. `None`: as `kubectl` would, or else as a pod does.
+    /// The kubeconfig file. `None` uses the defaults of `kubectl`, or else the in-cluster
+    /// configuration.
     pub kubeconfig: Option<PathBuf>,
 }
 
 impl Query {
-    /// What is asked for, as the operator has named it.
+    /// Describes the query in the operator's terms.
     pub(crate) fn describe(&self) -> String {
         match &self.what {
             Watched::Service { namespace, service } => {
@@ -75,12 +77,12 @@ impl Query {
     }
 }
 
-/// Kinds of objects that have seeds.
+/// The kinds of objects that provide seeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Watched {
-    /// The endpoints of a service, ready or not: an agent that is starting is as good a seed as any.
+    /// The endpoints of a service, ready or not. An agent that is still starting is a valid seed.
     Service {
-        /// The namespace. `None`: the one that the agent runs in.
+        /// The namespace. `None` means the agent's own.
         namespace: Option<String>,
         /// The service's name.
         service: String,
@@ -89,10 +91,10 @@ pub enum Watched {
     Nodes,
 }
 
-/// The name of the port that gossip has in a service.
+/// The name of the gossip port in a service.
 pub const PORT_NAME: &str = "gossip";
 
-/// Follows the objects, closely until `joined`. Ends when nobody listens.
+/// Follows the objects until `updates` is closed. It watches them only while not `joined`.
 pub(crate) async fn run(
     source: SourceId,
     query: Query,
@@ -107,7 +109,7 @@ pub(crate) async fn run(
     }
 }
 
-/// What an object says. `port` is gossip's, where the object does not name it.
+/// Extracts seeds from an object. `port` is used if the object names no gossip port.
 trait Seeds: Object {
     fn seeds(&self, port: u16) -> BTreeSet<SocketAddr>;
 }
@@ -132,7 +134,7 @@ impl Seeds for EndpointSlice {
             .iter()
             .flatten()
             .filter(|endpoint| !leaving(endpoint));
-        // A slice of type FQDN has names here, which are none of ours.
+        // Skip the host names in slices of type FQDN.
         let ips = staying
             .flat_map(|endpoint| &endpoint.addresses)
             .filter_map(|text| text.parse::<IpAddr>().ok());
@@ -153,10 +155,10 @@ impl Seeds for Node {
     }
 }
 
-/// The API server, as far as one kind of objects goes.
+/// An API client for one kind of object.
 struct Server<K> {
     query: Query,
-    /// None after a failure, since credentials may have changed.
+    /// Dropped after a failure, since the credentials may have changed.
     client: Option<Client>,
     kind: std::marker::PhantomData<fn() -> K>,
 }
@@ -170,10 +172,11 @@ impl<K: Seeds> Server<K> {
         }
     }
 
-    /// A page of the list of all objects.
+    /// Fetches one page of the list.
     async fn page(&mut self, token: Option<String>) -> Result<ObjectList<K>, Failure> {
         let (client, request, label_selector) = self.request().await?;
-        // Without a version, which is the newest state: the answer honours the limit, unlike one from the server's cache.
+        // Omit the version to get the latest state. Unlike a response from the server's cache, that
+        // honours the limit.
         let list = ListParams {
             label_selector,
             continue_token: token,
@@ -183,7 +186,7 @@ impl<K: Seeds> Server<K> {
         body(send(&client, request.list(&list)).await?, PAGE_BYTES_MAX).await
     }
 
-    /// Asks for the changes since a version.
+    /// Starts a watch from `version`.
     async fn watch(&mut self, version: &str, lives: Duration) -> Result<Body, Failure> {
         let (client, request, label_selector) = self.request().await?;
         let seconds = u32::try_from(lives.as_secs()).unwrap_or(u32::MAX);
@@ -195,7 +198,7 @@ impl<K: Seeds> Server<K> {
         send(&client, request.watch(&watch, version)).await
     }
 
-    /// What both begin with: where the objects are, and the label that they have.
+    /// Returns the client, the resource path and the label selector for a list or watch.
     async fn request(&mut self) -> Result<(Client, Request, Option<String>), Failure> {
         let client = match &self.client {
             Some(client) => client.clone(),
@@ -218,7 +221,7 @@ impl<K: Seeds> Server<K> {
     }
 }
 
-/// A client, which knows the namespace of its credentials.
+/// Creates a client. Its default namespace comes from the credentials.
 async fn connect(kubeconfig: Option<&Path>) -> Result<Client, Failure> {
     let unusable = |error: &dyn std::error::Error| Failure::Configuration(chain(error));
     let mut config = match kubeconfig {
@@ -232,14 +235,14 @@ async fn connect(kubeconfig: Option<&Path>) -> Result<Client, Failure> {
         None => Config::infer().await.map_err(|error| unusable(&error))?,
     };
     config.connect_timeout = Some(CONNECT_MAX);
-    // When to try again is decided in one place, and that is not the client.
+    // Retries are handled in one place, outside the client.
     config.default_retry = false;
-    // The API server is asked directly, whatever proxy the agent has for registries.
+    // Connect directly, ignoring any proxy that is configured for registries.
     config.proxy_url = None;
     Client::try_from(config).map_err(|error| unusable(&error))
 }
 
-/// Sends a request and gives the body of an answer that is what was asked for.
+/// Sends a request and returns the body of a successful response.
 async fn send(
     client: &Client,
     request: Result<http::Request<Vec<u8>>, kube::core::request::Error>,
@@ -261,12 +264,12 @@ async fn send(
     let body = body
         .map(http_body_util::Collected::to_bytes)
         .unwrap_or_default();
-    // Not all that answer are API servers: the code alone must do where there is no status.
+    // The responder may not be an API server, so the code must be enough without a status body.
     let status = serde_json::from_slice::<Status>(&body).unwrap_or_default();
     Err(refusal(code, &status, pause))
 }
 
-/// Reads what an answer of a bounded length says.
+/// Reads a body of at most `bytes_max` and parses it as JSON.
 async fn body<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Result<T, Failure> {
     let body = Limited::new(body, bytes_max).collect().await;
     let body = body
@@ -275,7 +278,7 @@ async fn body<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Result<T, Fa
     serde_json::from_slice(&body).map_err(|error| Failure::Malformed(error.to_string()))
 }
 
-/// What a refusal means. The code of the HTTP answer, or of an event that says that the watch is over.
+/// Classifies an error. `code` comes from the HTTP response or from a watch's error event.
 fn refusal(code: u16, status: &Status, pause: Option<Duration>) -> Failure {
     let message = if status.message.is_empty() {
         status.reason.clone()

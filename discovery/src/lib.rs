@@ -1,11 +1,11 @@
-//! Where the first members of a cluster are found: a stream of seed addresses from any number of sources.
+//! Finds the first members of a cluster: a stream of seed addresses from any number of sources.
 //!
-//! Read in this order: `index` (pure: what every source says, and the union of it), `backoff` (pure: when to ask again), `list`
-//! (what a configuration, a `file` and a `web` server give), then the sources that are asked otherwise ([`dns`], [`kubernetes`]).
-//! [`Discovery`] owns their tasks, [`Seeds`] is what gossip has of it.
+//! Suggested reading order: `index` (the union of all sources), `backoff` (retry delays), `list`
+//! (addresses from the configuration, a `file` or a `web` server), then [`dns`] and [`kubernetes`].
+//! [`Discovery`] owns the sources' tasks, and [`Seeds`] is gossip's handle to it.
 //!
-//! Seeds are gossip addresses to knock at, nothing more: whoever answers there still has to prove that it is a member.
-//! Not here: gossip, members, configuration files.
+//! A seed is only a gossip address to contact. The agent at that address must still prove its
+//! membership. Gossip, members and configuration files are handled elsewhere.
 
 mod backoff;
 pub mod dns;
@@ -35,47 +35,49 @@ use list::List;
 use seeds::Findings;
 pub use seeds::Seeds;
 
-/// How long a source that finds nothing holds up the first round. A node whose DNS is down is still a working proxy,
-/// so it must not stay unready for longer than a kubelet's first probes.
+/// How long a source without a result can delay the first round. A node whose DNS is down is still
+/// a working proxy, so it must become ready within a kubelet's first probes.
 pub const FIRST_ROUND_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Updates on their way to the index. Every source sends at most a few a minute; when it is full, the source waits.
+/// Capacity of the update queue. Each source sends at most a few updates a minute, and waits if the
+/// queue is full.
 const UPDATES_QUEUED_MAX: usize = 16;
 
-/// A place to learn seed addresses from.
+/// A source of seed addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// A list, given by the operator.
+    /// A list from the configuration.
     Fixed {
-        /// The gossip addresses of some members, by number or by name.
+        /// The gossip addresses of some members, as IP addresses or host names.
         addresses: Vec<Address>,
     },
     /// A file of such addresses, one per line.
     File {
-        /// Where it is. It need not be there yet.
+        /// The file's path. It need not exist yet.
         path: PathBuf,
     },
     /// The same list from a web server.
     Web {
-        /// Where it is asked for, over http or https.
+        /// The list's http or https URL.
         url: http::Uri,
     },
-    /// A name that DNS has records of.
+    /// A DNS name.
     Dns(dns::Query),
     /// Objects of a Kubernetes API server.
     Kubernetes(kubernetes::Query),
-    /// Members that a former run of this agent knew. Worth a knock, but nothing that discovery has found.
+    /// Members known from a previous run. They are contacted but do not count as discovered.
     Remembered {
         /// Their gossip addresses.
         addresses: Vec<Address>,
     },
 }
 
-/// Addresses of a list that are named when it gives nothing.
+/// Addresses shown when describing a list that yields no seeds.
 const NAMED_MAX: usize = 4;
 
 impl Source {
-    /// Whether it is there to find somebody: not what a former run knew, nor a list that is empty on purpose.
+    /// Whether the source is expected to find members. Remembered members and a deliberately empty
+    /// list are not.
     fn is_to_find(&self) -> bool {
         !matches!(self, Self::Remembered { .. })
             && *self
@@ -84,7 +86,7 @@ impl Source {
                 }
     }
 
-    /// What is asked and whom, for a person who wants to know why nothing comes of it.
+    /// Describes the source for an operator who wants to know why it yields no seeds.
     fn describe(&self) -> String {
         match self {
             Self::Fixed { addresses } | Self::Remembered { addresses } => {
@@ -108,34 +110,37 @@ impl Source {
     }
 }
 
-/// What a driver reports after it asked its source.
+/// The result of querying a source.
 #[derive(Debug)]
 struct Update {
     source: SourceId,
-    /// All that the source says now; it replaces what it said before.
+    /// The source's full set of seeds, replacing the previous one.
     seeds: BTreeSet<SocketAddr>,
-    /// Whether the source could answer for everything it was asked. The first such answer ends its first round.
+    /// Whether all of the source's queries were answered. The first complete update ends its first
+    /// round.
     complete: bool,
 }
 
-/// All sources of one agent, and the tasks that ask them. Dropping it stops them at once.
+/// An agent's sources and the tasks that query them. Dropping it stops the tasks immediately.
 #[derive(Debug)]
 pub struct Discovery {
-    /// The union of what the sources say, without the agent's own addresses. Changes when the set does, or what the
-    /// configured sources have to do with it.
+    /// The union of all sources, without the agent's own addresses. It also signals a change if the
+    /// set stays the same but the configured sources' share in it changes.
     pub seeds: watch::Receiver<BTreeSet<SocketAddr>>,
-    /// Turns true, once, when every source has answered or [`FIRST_ROUND_PATIENCE`] is over.
+    /// Becomes true once every source has answered or [`FIRST_ROUND_PATIENCE`] has passed.
     pub first_round: watch::Receiver<bool>,
     link: Seeds,
     tasks: JoinSet<()>,
 }
 
 impl Discovery {
-    /// Starts one task per source. `own` are the addresses that this agent is reached at: they are never seeds, and those
-    /// on loopback are only for an agent that is itself reached there. An unspecified one, as in `0.0.0.0:8002`, stands
-    /// for that port at every address of this host.
+    /// Starts one task per source.
     ///
-    /// Must be called within a tokio runtime. Nothing here fails: a source that cannot answer is asked again.
+    /// `own` lists this agent's addresses, which never count as seeds. Loopback seeds count only if
+    /// the agent itself listens on loopback. An unspecified address, such as `0.0.0.0:8002`, stands
+    /// for that port on every address of this host.
+    ///
+    /// Must be called within a tokio runtime. This cannot fail, since a failing source is retried.
     #[must_use]
     pub fn start(sources: Vec<Source>, own: Vec<SocketAddr>) -> Self {
         let (seeds_tx, seeds) = watch::channel(BTreeSet::new());
@@ -201,14 +206,15 @@ impl Discovery {
     }
 }
 
-/// Owns the index: takes updates one by one, publishes the union when it changes, and ends the first round.
+/// Owns the index. It applies updates, publishes the union when it changes, and ends the first
+/// round.
 struct Collector {
     index: Index,
-    /// The ports at which this agent listens at all addresses of its host.
+    /// The ports on which this agent listens on all of the host's addresses.
     everywhere: BTreeSet<u16>,
     /// Sources whose first round is not over.
     waiting: BTreeSet<SourceId>,
-    /// Sources that are not there to find anybody.
+    /// Sources that are not expected to find members.
     aside: BTreeSet<SourceId>,
     seeds: watch::Sender<BTreeSet<SocketAddr>>,
     findings: watch::Sender<Findings>,
@@ -220,7 +226,8 @@ impl Collector {
         let patience = Instant::now() + FIRST_ROUND_PATIENCE;
         loop {
             tokio::select! {
-                // Without sources there is nothing to do; with some, their tasks never end by themselves.
+                // The channel closes only if there are no sources, since their tasks never end on
+                // their own.
                 update = updates.recv() => match update {
                     Some(update) => self.take(update),
                     None => return,
@@ -231,7 +238,7 @@ impl Collector {
                 }
             }
             if self.waiting.is_empty() {
-                // After the seeds, so that who waits for the round finds them there.
+                // Publish this after the seeds, so that a waiter finds them in place.
                 self.first_round
                     .send_if_modified(|over| !std::mem::replace(over, true));
             }
@@ -264,17 +271,19 @@ impl Collector {
                 tracing::info!(seeds = union.len(), "seed addresses changed");
                 self.seeds.send_replace(union);
             }
-            // The same addresses, and who has them from where is new.
+            // The addresses are the same, but their sources have changed.
             None if news => self.seeds.send_modify(|_| {}),
             None => {}
         }
     }
 }
 
-/// Seeds that are looked at for being this host's: as many as the index keeps, and the addresses that a host may have.
+/// Limit on seeds checked for being local: the index's limit, plus an allowance for the host's own
+/// addresses.
 const LOOKED_AT_MAX: usize = index::SEEDS_PER_SOURCE_MAX + 64;
 
-/// Takes out, and gives, what reaches this very agent, which listens at these ports of all addresses of its host.
+/// Removes and returns the seeds that point at this agent, which listens on `ports` on all of the
+/// host's addresses.
 fn drop_own(seeds: &mut BTreeSet<SocketAddr>, ports: &BTreeSet<u16>) -> Vec<SocketAddr> {
     if ports.is_empty() {
         return Vec::new();
@@ -288,13 +297,13 @@ fn drop_own(seeds: &mut BTreeSet<SocketAddr>, ports: &BTreeSet<u16>) -> Vec<Sock
     own
 }
 
-/// Whether an address is one of this host's: packets to it would come from itself. (Binding to it would say yes to all where
-/// `ip_nonlocal_bind` is set.)
+/// Whether an address is local, meaning that packets to it would also come from it. A test by
+/// binding would accept every address if `ip_nonlocal_bind` is set.
 fn is_here(seed: SocketAddr) -> bool {
     route::source(seed.ip()) == Some(seed.ip())
 }
 
-/// An error with its causes, each thing said once: libraries repeat some of them.
+/// Formats an error with its causes, skipping those that a library has already included.
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for cause in

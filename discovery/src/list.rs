@@ -1,6 +1,6 @@
-//! A list of addresses that is being followed, wherever it comes from: names in it are looked up, and looked up again.
+//! An address list from any source, whose host names are resolved periodically.
 //!
-//! What a name resolved to stays valid when a later lookup fails: a resolver that is down is no reason to forget seeds.
+//! A name keeps its last addresses if a later lookup fails, so a resolver outage loses no seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,13 +14,13 @@ use crate::backoff::Backoff;
 use crate::index::SourceId;
 use crate::{Address, Update};
 
-/// How often names are looked up again although they resolved: what a DNS record of a moving host usually lives.
+/// The refresh interval for resolved names. It is the usual TTL of a host that moves.
 pub(crate) const REFRESH: Duration = Duration::from_secs(30);
 
-/// How long one lookup may take before it counts as failed. Resolvers try their second server after 5 s.
+/// Timeout per lookup. Resolvers try their second server after 5 s.
 const LOOKUP_MAX: Duration = Duration::from_secs(6);
 
-/// A source's list: its addresses, and what its names resolved to last.
+/// A source's addresses, and the last results for its names.
 #[derive(Debug)]
 pub(crate) struct List {
     source: SourceId,
@@ -45,14 +45,14 @@ impl List {
         }
     }
 
-    /// Follows a list that never changes. Ends when nobody listens.
+    /// Maintains a fixed list until the receiver is dropped.
     pub(crate) async fn keep(mut self, addresses: Vec<Address>) {
         self.replace(addresses).await;
         while self.rest(REFRESH).await {}
     }
 
-    /// Takes another list over, and reports it at once: literals need not wait for lookups. What names resolved to that are in both
-    /// lists stays.
+    /// Replaces the list and reports it immediately, so literal addresses do not wait for lookups.
+    /// Names that are in both lists keep their addresses.
     pub(crate) async fn replace(&mut self, addresses: Vec<Address>) {
         self.literals.clear();
         self.names.clear();
@@ -68,7 +68,8 @@ impl List {
         self.report(self.names.is_empty()).await;
     }
 
-    /// Lets some time pass, in which names are looked up. Returns false when nobody listens any more.
+    /// Waits for `time`, resolving names as they come due. Returns false once the receiver is
+    /// dropped.
     pub(crate) async fn rest(&mut self, time: Duration) -> bool {
         let end = Instant::now() + time;
         loop {
@@ -106,11 +107,11 @@ impl List {
             seeds: self.seeds(),
             complete,
         };
-        // That nobody listens any more is noticed at rest.
+        // `rest` detects a dropped receiver.
         let _ = self.updates.send(update).await;
     }
 
-    /// All addresses that are known.
+    /// All known addresses.
     fn seeds(&self) -> BTreeSet<SocketAddr> {
         self.literals
             .iter()
@@ -119,7 +120,7 @@ impl List {
             .collect()
     }
 
-    /// Looks all names up, side by side. Returns whether every one was found.
+    /// Resolves all names concurrently and returns whether all were found.
     async fn look_up(&mut self) -> bool {
         let mut lookups = JoinSet::new();
         for name in self.names.iter().cloned() {

@@ -1,5 +1,5 @@
-//! Discovery as whoever joins the cluster sees it: addresses to knock at, which sources give none, and the way back, on which
-//! sources learn that a member has answered.
+//! Gossip's handle to discovery. It provides the seeds, lists the sources that yield none, and
+//! notifies the sources when the agent has joined.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,45 +10,45 @@ use tokio::sync::watch;
 use crate::index::SourceId;
 use crate::{Discovery, Source};
 
-/// What the configured sources have given so far.
+/// The results of the configured sources so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
-    /// How many addresses; those that a former run remembers are not among them.
+    /// The number of addresses, excluding those remembered from a previous run.
     pub(crate) found: usize,
-    /// The sources that have given none, not even this node's own.
+    /// The sources that have returned no address, not even this node's.
     pub(crate) silent: BTreeSet<SourceId>,
-    /// What they have named of this node itself.
+    /// This node's own addresses among the results.
     pub(crate) own: BTreeSet<SocketAddr>,
 }
 
-/// The seeds of a running [`Discovery`], or of any list that somebody else keeps up to date.
+/// The seeds of a running [`Discovery`], or of a list that the caller maintains.
 #[derive(Clone, Debug)]
 pub struct Seeds {
     pub(crate) addresses: watch::Receiver<BTreeSet<SocketAddr>>,
-    /// None of a list: nobody says where its addresses come from.
+    /// `None` for a plain list, whose addresses have no known source.
     pub(crate) findings: Option<watch::Receiver<Findings>>,
     pub(crate) sources: Arc<[Source]>,
     pub(crate) joined: watch::Sender<bool>,
 }
 
 impl Seeds {
-    /// Waits until there is something new. Returns false once nothing will ever be new. Cancel safe.
+    /// Waits for a change. Returns false if no more changes can occur. Cancel safe.
     pub async fn changed(&mut self) -> bool {
         self.addresses.changed().await.is_ok()
     }
 
-    /// The addresses that are known now; [`Self::changed`] waits for later ones.
+    /// Returns the current addresses and marks them as seen for [`Self::changed`].
     pub fn take(&mut self) -> BTreeSet<SocketAddr> {
         self.addresses.borrow_and_update().clone()
     }
 
-    /// The addresses that are known now.
+    /// The current addresses.
     #[must_use]
     pub fn addresses(&self) -> BTreeSet<SocketAddr> {
         self.addresses.borrow().clone()
     }
 
-    /// Every address that was named, this node's own ones first.
+    /// All addresses that the sources returned, starting with this node's own.
     #[must_use]
     pub fn named(&self) -> Vec<SocketAddr> {
         let own = self
@@ -58,7 +58,8 @@ impl Seeds {
         own.into_iter().flatten().chain(self.addresses()).collect()
     }
 
-    /// How many addresses the configured sources have found, whatever a former run remembers.
+    /// The number of addresses from configured sources, excluding those remembered from a previous
+    /// run.
     #[must_use]
     pub fn found(&self) -> usize {
         self.findings.as_ref().map_or_else(
@@ -67,7 +68,7 @@ impl Seeds {
         )
     }
 
-    /// The configured sources that give no address, each with what it asks and whom.
+    /// Descriptions of the configured sources that yield no address.
     #[must_use]
     pub fn silent(&self) -> Vec<String> {
         let Some(findings) = &self.findings else {
@@ -81,7 +82,8 @@ impl Seeds {
             .collect()
     }
 
-    /// Tells the sources whether a member has answered: then some of them need not be followed so closely.
+    /// Notifies the sources of whether the agent has joined. Some need less frequent updates after
+    /// that.
     pub fn set_joined(&self, joined: bool) {
         self.joined
             .send_if_modified(|before| std::mem::replace(before, joined) != joined);

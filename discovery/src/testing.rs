@@ -1,4 +1,4 @@
-//! What the tests of all sources have in common.
+//! Helpers shared by the tests of all sources.
 
 #![allow(clippy::unwrap_used)]
 
@@ -11,14 +11,14 @@ use tokio::time::Instant;
 
 use crate::Discovery;
 
-/// Far above what any of this takes; a test that reaches it has failed.
+/// A generous timeout. A test that reaches it has failed.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
 pub(crate) fn seeds(list: &[&str]) -> BTreeSet<SocketAddr> {
     list.iter().map(|seed| seed.parse().unwrap()).collect()
 }
 
-/// Waits until the seeds are these; gives the time that it took.
+/// Waits for the `expected` seeds and returns the time that it took.
 pub(crate) async fn until(
     now: &mut watch::Receiver<BTreeSet<SocketAddr>>,
     expected: &[&str],
@@ -45,7 +45,7 @@ pub(crate) async fn first_round(discovery: &Discovery) {
         .unwrap();
 }
 
-/// Waits for a condition on what a server was asked.
+/// Waits for a condition on a server's requests.
 pub(crate) async fn asked(condition: impl Fn() -> bool) {
     let waited = async {
         while !condition() {

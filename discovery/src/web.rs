@@ -1,4 +1,5 @@
-//! Seeds from a web server, for whoever has the hosts in an inventory: a list as in a file, or a JSON array of addresses.
+//! Seeds from a web server, such as a host inventory. The response is a list in the file format, or
+//! a JSON array of addresses.
 
 use std::time::Duration;
 
@@ -14,15 +15,15 @@ use crate::chain;
 use crate::file::{FILE_BYTES_MAX, decode, take};
 use crate::list::{List, REFRESH};
 
-/// A server that has not sent the whole list by then is asked again later.
+/// Timeout for the whole response. The request is retried later.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Web = Client<HttpsConnector<HttpConnector>, Empty<&'static [u8]>>;
 
-/// Asks again and again. Ends when nobody listens.
+/// Polls the URL until the receiver is dropped.
 pub(crate) async fn run(url: Uri, mut list: List) {
     let mut backoff = Backoff::default();
-    // The outcome of the last question, so that only changes are said and acted on.
+    // The previous result, so that only changes are logged and applied.
     let mut before = None;
     loop {
         let now = ask(&url).await;
@@ -37,7 +38,7 @@ pub(crate) async fn run(url: Uri, mut list: List) {
                     backoff.succeeded();
                     list.replace(take(&url, text)).await;
                 }
-                // Of a server that is down the last answer stays.
+                // Keep the previous seeds while the server is down.
                 Err(error) => {
                     tracing::warn!(%url, error, "the web server's list of seeds is not to be had, it is asked for again")
                 }
@@ -69,7 +70,7 @@ async fn ask(url: &Uri) -> Result<String, String> {
             format!("its answer broke off or is larger than {FILE_BYTES_MAX} bytes: {error}")
         })?;
         let text = decode(&body.to_bytes()).ok_or("its answer is no text")?;
-        // An array is a list with other marks.
+        // Convert a JSON array to the file format.
         Ok(serde_json::from_str::<Vec<String>>(&text)
             .map_or(text, |addresses| addresses.join("\n")))
     };
@@ -78,7 +79,8 @@ async fn ask(url: &Uri) -> Result<String, String> {
         .unwrap_or_else(|_| Err("it does not answer in time".to_owned()))
 }
 
-/// Made for each question: they are rare, and what the system trusts may have changed.
+/// Builds a new client for each request, since requests are rare and the system's trust store may
+/// change.
 fn client() -> Result<Web, String> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let trusting = HttpsConnectorBuilder::new().with_provider_and_native_roots(provider);
@@ -106,7 +108,7 @@ mod tests {
     use super::*;
     use crate::index::SourceId;
 
-    /// A server that says what it is told to.
+    /// Starts a server that returns the given status and body.
     async fn serve(says: Arc<Mutex<(u16, String)>>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

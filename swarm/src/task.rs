@@ -1,22 +1,27 @@
-//! The downloader of one task: what to ask of whom, and when to stop waiting.
+//! The downloader of one task. It decides which pieces to request from which source, and when to
+//! stop waiting.
 //!
-//! Owned by one loop that feeds it events and executes the [`Action`]s it gives:
+//! One loop owns the task, feeds it events and executes its [`Action`]s:
 //!
 //! ```text
-//! loop { event -> task.handle_*(.., now); while let Some(action) = task.poll_action() { execute }; sleep until task.poll_timeout() }
+//! loop {
+//!     event -> task.handle_*(.., now);
+//!     while let Some(action) = task.poll_action() { execute }
+//!     sleep until task.poll_timeout()
+//! }
 //! ```
 //!
-//! - [`action`] lists what it may ask for;
-//! - [`link`] keeps in touch with the present home;
-//! - `acquaint` meets neighbours and hears what they offer;
-//! - [`neighbour`] is what it knows of one peer, [`pick`] which piece to ask it for;
-//! - [`origin`] paces the runs that this node fetches from the registry, `concurrency` says how many at a time;
-//! - `pieces` is which are held and wanted, `news` what neighbours are told of them;
-//! - `whole` is for registries that give a blob only as a whole;
-//! - [`fallback`] is the one place that decides that a reader has waited long enough;
-//! - `alarm` is when to look at it all again.
+//! - [`action`] lists the actions.
+//! - [`link`] talks to the current home.
+//! - `acquaint` connects to neighbours and records their offers.
+//! - [`neighbour`] holds the state of one peer, and [`pick`] chooses the piece to request from it.
+//! - [`origin`] paces the runs from the registry, and `concurrency` limits their number.
+//! - `pieces` tracks held and wanted pieces, and `news` announces new ones to neighbours.
+//! - `whole` handles registries that serve no ranges.
+//! - [`fallback`] alone decides that a reader has waited long enough.
+//! - `alarm` schedules the next wake-up.
 //!
-//! Not here: bytes. A piece is reported after the shell has checked and stored it.
+//! The task never sees bytes. The caller reports a piece after verifying and storing it.
 
 mod acquaint;
 pub mod action;
@@ -74,15 +79,15 @@ pub struct Task {
     rng: StdRng,
 }
 
-/// The clients of this node that read the blob.
+/// The local clients that are reading the blob.
 #[derive(Debug, Default)]
 struct Readers {
     waiting: BTreeMap<ReaderId, Waiting>,
-    /// It is fetched ahead of anybody's reading.
+    /// Whether the blob is being prefetched.
     background: bool,
 }
 
-/// What a client of this node waits for.
+/// The piece that a local client is waiting for.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     piece: PieceIndex,
@@ -90,9 +95,11 @@ struct Waiting {
 }
 
 impl Task {
-    /// A downloader that holds `have` of the blob. `homes` are the members to ask, best first, the last of them this
-    /// node itself, since a node that reaches nobody is its own home. Where there are none, nobody is asked and
-    /// everything comes from the registry. `seed` feeds the tie-breaks.
+    /// Creates a downloader that already holds `have`. `seed` seeds the tie-breaks.
+    ///
+    /// `homes` lists the homes to try, best first. It ends with this node, since a node that
+    /// reaches no other member is its own home. If the list is empty, everything is fetched from
+    /// the registry.
     #[must_use]
     pub fn new(
         id: TaskId,
@@ -123,43 +130,43 @@ impl Task {
         task
     }
 
-    /// Other numbers than [`Tuning::DEFAULT`], before anything has happened.
+    /// Overrides [`Tuning::DEFAULT`]. Call this before the first event.
     pub fn set_tuning(&mut self, tuning: Tuning) {
         self.tuning = tuning;
     }
 
-    /// Its name.
+    /// The task's id.
     #[must_use]
     pub fn id(&self) -> TaskId {
         self.id
     }
 
-    /// What is held, verified and stored.
+    /// The pieces that are verified and stored.
     #[must_use]
     pub fn have(&self) -> &Bitmap {
         self.pieces.held()
     }
 
-    /// The cut of the blob.
+    /// The blob's piece layout.
     #[must_use]
     pub fn geometry(&self) -> Geometry {
         self.geometry
     }
 
-    /// Who is dealt with, and which pieces each of them offers.
+    /// The known peers and the pieces that each offers.
     pub fn neighbours(&self) -> impl Iterator<Item = (NodeId, &Bitmap)> {
         self.neighbours
             .iter()
             .map(|(peer, neighbour)| (*peer, neighbour.offered()))
     }
 
-    /// The member that is asked at present.
+    /// The current home.
     #[must_use]
     pub fn home(&self) -> Option<NodeId> {
         self.link.home()
     }
 
-    /// The home that has this node on its list.
+    /// The current home, if this node is registered with it.
     #[must_use]
     pub fn registered_home(&self) -> Option<NodeId> {
         self.link.registered_home()
@@ -171,12 +178,12 @@ impl Task {
         self.pieces.held().is_full()
     }
 
-    /// The next thing to do.
+    /// Returns the next action.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// When to call [`Self::handle_timeout`] if nothing happens before.
+    /// Returns the next deadline for [`Self::handle_timeout`].
     pub fn poll_timeout(&mut self, now: Instant) -> Instant {
         let deadline = self
             .alarm
@@ -187,7 +194,7 @@ impl Task {
 
     // === inputs: the home ===
 
-    /// The home answered a Register.
+    /// Handles the response to a Register.
     pub(crate) fn handle_registered(
         &mut self,
         home: NodeId,
@@ -207,7 +214,7 @@ impl Task {
         self.advance(now);
     }
 
-    /// The home answered a PullPiece.
+    /// Handles the response to a PullPiece.
     pub(crate) fn handle_pulled(
         &mut self,
         home: NodeId,
@@ -216,7 +223,8 @@ impl Task {
     ) {
         let current = self.link.pulled(home, now);
         match response {
-            // Anything that a former home says is moot. A lease of its lapses; it is taken back at once by one that is asked again.
+            // Ignore a former home. Its lease expires, or is revoked when this node registers there
+            // again.
             _ if !current => {}
             PullPieceResponse::Lease(lease) => {
                 let again = self.lent(home, lease, now);
@@ -237,7 +245,8 @@ impl Task {
                 self.origin.pause(paused.0, now);
                 self.meet(&neighbours, now);
                 let pause = retry_after.clamp(times::MOMENT, times::GONE);
-                // What it was not asked for is asked for at once.
+                // If the last request could not ask for a lease and one is allowed now, ask
+                // immediately.
                 let at_once = self.link.pulls.held_back && self.may_fetch_more();
                 self.link.pull_at(if at_once { now } else { now + pause });
             }
@@ -246,7 +255,7 @@ impl Task {
         self.advance(now);
     }
 
-    /// The home answered a ReportPiece that named this lease.
+    /// Handles the response to a ReportPiece for `lease`.
     pub(crate) fn handle_reported(
         &mut self,
         home: NodeId,
@@ -259,14 +268,14 @@ impl Task {
             let stopped = self.origin.lease_state((home, lease), response.lease);
             self.actions.extend(stopped);
             if current && response.lease == LeaseState::Over {
-                // Free for the next run.
+                // Ask for the next run.
                 self.link.pull_at(now);
             }
         }
         self.advance(now);
     }
 
-    /// A call to the home failed.
+    /// Handles a failed call to a home.
     pub(crate) fn handle_home_failed(&mut self, home: NodeId, error: &TrackerError, now: Instant) {
         self.link.failed(home, error, now);
         self.advance(now);
@@ -274,7 +283,7 @@ impl Task {
 
     // === inputs: pieces ===
 
-    /// A piece came from a peer and is stored.
+    /// Handles a piece from a peer, after it has been stored.
     pub fn handle_piece(&mut self, peer: NodeId, piece: PieceIndex, now: Instant) {
         if let Some(since) = self
             .neighbours
@@ -287,8 +296,8 @@ impl Task {
         self.advance(now);
     }
 
-    /// Whose signs of life count: the home that owes an answer, every neighbour that was asked for a turn or a piece, and those
-    /// that were given up as silent.
+    /// The members whose liveness matters: the home if a response is pending, neighbours with a
+    /// pending turn or piece, and members that timed out as silent.
     #[must_use]
     pub(crate) fn debtors(&self) -> Vec<NodeId> {
         let asked = self
@@ -302,7 +311,7 @@ impl Task {
             .collect()
     }
 
-    /// Something has come from a member that owes an answer, so it is alive.
+    /// Handles a sign of life from a member with a pending response.
     pub(crate) fn handle_alive(&mut self, peer: NodeId, now: Instant) {
         let waited = self
             .neighbours
@@ -328,7 +337,7 @@ impl Task {
         self.alarm.reset();
     }
 
-    /// A peer did not give a piece. `kind` is `None` if it was merely busy.
+    /// Handles a piece that a peer did not deliver. `kind` is `None` if the peer was only busy.
     pub fn handle_piece_failed(
         &mut self,
         peer: NodeId,
@@ -339,7 +348,7 @@ impl Task {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
-        // An answer to a request that was cancelled or has timed out says nothing new.
+        // Ignore the response to a request that was cancelled or has timed out.
         if !neighbour.fail(piece, kind, now, &mut self.rng) {
             return;
         }
@@ -363,7 +372,7 @@ impl Task {
         self.advance(now);
     }
 
-    /// A piece of a run came from the registry and is stored.
+    /// Handles a piece from the registry, after it has been stored.
     pub fn handle_origin_piece(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.origin.delivered(run, piece, now);
         self.widen(piece, now);
@@ -372,25 +381,26 @@ impl Task {
         self.advance(now);
     }
 
-    /// Bytes of a run came, though no whole piece yet.
+    /// Handles bytes of a run that do not complete a piece.
     pub fn handle_origin_progress(&mut self, run: RunId, now: Instant) {
         self.origin.progress(run, now);
         self.advance(now);
     }
 
-    /// The registry has been asked for a run and has not begun to answer. To be told again within [`origin::FIRST_BYTE`].
+    /// Records that the registry has not started to respond to a run's request. Call this again
+    /// within [`origin::FIRST_BYTE`].
     pub fn handle_origin_works(&mut self, run: RunId, now: Instant) {
         self.origin.works(run, now);
         self.advance(now);
     }
 
-    /// Whether a registry works on an answer, here or for another member.
+    /// Whether a registry is still preparing a response, for this node or another member.
     #[must_use]
     pub fn registry_works(&self, now: Instant) -> bool {
         self.origin.waits_for_registry(now)
     }
 
-    /// A run ended before its last piece.
+    /// Handles a run that ended before its last piece.
     pub fn handle_origin_failed(&mut self, run: RunId, failure: OriginFailure, now: Instant) {
         self.origin.failed(run, failure, now);
         if failure == OriginFailure::WholeOnly {
@@ -399,7 +409,7 @@ impl Task {
         self.advance(now);
     }
 
-    /// A client with other credentials has come: the registry may be asked again.
+    /// Allows registry requests again, because a client with different credentials has arrived.
     pub fn handle_origin_offered(&mut self, now: Instant) {
         self.origin.offered();
         self.advance(now);
@@ -411,7 +421,7 @@ impl Task {
         self.origin.refused()
     }
 
-    /// A piece was uploaded to a neighbour.
+    /// Handles a completed upload to a neighbour.
     pub fn handle_uploaded(&mut self, piece: PieceIndex, now: Instant) {
         self.origin.passed_on(piece);
         self.advance(now);
@@ -419,7 +429,7 @@ impl Task {
 
     // === inputs: readers and time ===
 
-    /// A client of this node waits for `piece`.
+    /// Records that a local client is waiting for `piece`.
     pub fn handle_reader(&mut self, reader: ReaderId, piece: PieceIndex, now: Instant) {
         let waiting = self
             .readers
@@ -432,14 +442,14 @@ impl Task {
         self.advance(now);
     }
 
-    /// A client has what it wanted, or went away.
+    /// Records that a client has received its data or disconnected.
     pub fn handle_reader_gone(&mut self, reader: ReaderId, now: Instant) {
         self.readers.waiting.remove(&reader);
         self.advance(now);
     }
 
-    /// Whether the blob is fetched ahead of anybody's reading it: then it takes little from peers, whose links and this node's
-    /// are for what is read.
+    /// Sets whether the blob is being prefetched. A prefetch requests little from peers, which
+    /// leaves the links to blobs that clients are reading.
     pub fn handle_background(&mut self, background: bool, now: Instant) {
         if self.readers.background != background {
             self.readers.background = background;
@@ -447,12 +457,12 @@ impl Task {
         }
     }
 
-    /// Time has passed.
+    /// Handles an expired deadline.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.advance(now);
     }
 
-    // === what follows from any input ===
+    // === shared by all inputs ===
 
     fn arrived(&mut self, piece: PieceIndex, now: Instant) {
         for (peer, neighbour) in &mut self.neighbours {
@@ -467,7 +477,8 @@ impl Task {
         }
     }
 
-    /// Restores what must hold after every event: calls are out, slots are used, runs go on, nobody waits in vain.
+    /// Restores the invariants after an event: due calls are sent, slots are filled, runs continue
+    /// and expired waits end.
     fn advance(&mut self, now: Instant) {
         self.alarm.look(now);
         if self.is_complete() {
@@ -486,7 +497,7 @@ impl Task {
         self.drive_link(now);
     }
 
-    /// The part of a run from the wire that this blob has.
+    /// Clamps a run from the wire to this blob's pieces.
     fn existing(&self, run: PieceRange) -> Option<PieceRange> {
         let count = run
             .end()
@@ -499,8 +510,9 @@ impl Task {
     }
 
     fn blame(&mut self, peer: NodeId, pieces: Vec<PieceRange>, kind: ErrorKind) {
-        // A home that cannot be reached cannot be told so. One that lacks what it offers must be: nobody else can take it
-        // off its own list of holders, and without that it would lend the piece to nobody.
+        // An unreachable home cannot receive a complaint about itself. A home that lacks a piece it
+        // offered must receive one, though. Only the home can correct its list of holders, and
+        // until then it would not lease the piece.
         let hears = |home: &NodeId| {
             *home != peer || !matches!(kind, ErrorKind::Unreachable | ErrorKind::Silent)
         };
@@ -515,7 +527,7 @@ impl Task {
         }
     }
 
-    /// Others are judged only by a node that is not late itself.
+    /// A node that has just stalled must not judge its peers.
     fn may_judge(&self, now: Instant) -> bool {
         self.alarm.grace(now).is_none()
     }

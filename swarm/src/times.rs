@@ -1,46 +1,52 @@
-//! The few times by which the swarm judges and waits.
+//! The shared timeouts and intervals of the swarm.
 //!
-//! Each is at least half as long again as the one before. So a sign of life is sent before silence is judged, whoever is silent is
-//! left before it counts as gone, and a pause is over before what caused it is forgotten. Rules use these and have no times of their
-//! own, unless something outside the swarm dictates one.
+//! Each is at least 1.5 times the previous one. A sign of life is therefore sent before silence is
+//! judged, a silent member is abandoned before it counts as gone, and a backoff ends before its
+//! cause is forgotten. Rules define their own durations only if something outside the swarm
+//! dictates them.
 
 use std::time::Duration;
 
-/// The time between two questions grows by this for each member, so all together ask at most a thousand times a second.
+/// Polling intervals grow by this much per member, which limits all members together to a thousand
+/// requests a second.
 pub const PER_MEMBER: Duration = Duration::from_millis(1);
 
-/// Nobody is asked or told again sooner.
+/// The minimum delay before a request or notification is repeated.
 pub const MOMENT: Duration = Duration::from_millis(25);
 
-/// How often a node looks who is silent, and asks its home for more.
+/// The interval at which a node checks for silent members and polls its home.
 pub const PULSE: Duration = Duration::from_millis(100);
 
-/// Whoever keeps others waiting says this often that it is at work.
+/// The keepalive interval of a member that keeps others waiting.
 pub const SIGN_OF_LIFE: Duration = Duration::from_millis(300);
 
-/// Whoever owes something and has given no sign of life for this long, not even an acknowledgement, is silent: others are asked. How
-/// long a piece takes says nothing: on a link of 20 Mb/s that carries four of them it is a second and more.
+/// A member counts as silent after sending nothing for this long, not even an acknowledgement,
+/// while a request is pending. Its requests then go to other members. Transfer time is no guide: on
+/// a 20 Mb/s link that carries four pieces, one takes a second or more.
 pub const SILENCE: Duration = Duration::from_millis(500);
 
-/// How long somebody is left alone who has failed. It doubles with each failure in a row.
+/// The initial backoff after a member fails. It doubles with each consecutive failure.
 pub const PAUSE: Duration = Duration::from_secs(1);
 
-/// Whoever was silent for this long is gone: it stood still, or is dead, and nothing that was begun with it counts.
+/// A member that is silent for this long has stalled or died. All work in progress with it is void.
 pub const GONE: Duration = Duration::from_secs(2);
 
-/// What takes longer has failed, though signs of life come. For a piece, the time that its bytes take comes on top.
+/// The timeout of an operation even if signs of life keep arriving. For a piece, its transfer time
+/// is added.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What was learnt of somebody once, or heard from one member alone, counts for this long.
+/// How long a single observation, or a single member's report, stays valid.
 pub const STALE: Duration = Duration::from_secs(10);
 
-/// How long a member remembers who failed or was slow more than once, and the longest pause between members.
+/// How long repeated failures or slowness are remembered. It is also the longest backoff between
+/// members.
 pub const MEMORY: Duration = Duration::from_secs(30);
 
-/// The longest pause of all, whoever asks for it.
+/// The upper limit on any backoff, regardless of its source.
 pub const PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// How long a registry may work on an answer. Those that fetch a large layer from elsewhere before they say anything take minutes.
+/// How long a registry may take to start a response. Registries that first fetch a large layer from
+/// elsewhere take minutes.
 pub const WORK_MAX: Duration = Duration::from_secs(600);
 
 #[cfg(test)]

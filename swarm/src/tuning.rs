@@ -1,6 +1,8 @@
-//! The numbers of the policy that decide most. An agent uses [`Tuning::DEFAULT`]; the simulator varies them.
+//! The most influential policy parameters. Agents use [`Tuning::DEFAULT`], and the simulator varies
+//! them.
 //!
-//! Not here: bounds on memory and what other members rely on. Those are constants beside the code that they bound.
+//! Memory limits and values that other members rely on are constants next to the code that uses
+//! them.
 
 use std::time::Duration;
 
@@ -8,67 +10,74 @@ use serde::{Deserialize, Serialize};
 
 use crate::times;
 
-/// Pieces, or answers, after which a rate or a time is judged.
+/// The number of pieces or responses needed to estimate a rate or a latency.
 pub(crate) const SAMPLES: usize = 16;
 
-/// Pieces that a sender may give to others before a reader's: on slow links that takes longer than [`Tuning::withheld`].
+/// Pieces that a sender may serve to other peers before a reader's piece. On slow links this takes
+/// longer than [`Tuning::withheld`].
 pub(crate) const PIECES_BEFORE: u32 = 8;
 
-/// The numbers that experiments vary.
+/// The parameters that experiments vary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tuning {
-    // === the home: who fetches from the registry ===
-    /// Fetchers at a time. More would cut the blob into runs too short for their requests; fewer do not fill links of 10 Gb/s.
+    // === the home: leases ===
+    /// Concurrent fetchers. More would make runs too short to be worth a request. Fewer do not fill
+    /// 10 Gb/s links.
     pub fetchers: usize,
-    /// Until a member holds something of a task one member fetches, at most this long. The first piece, for which every client waits,
-    /// does not share the registry's link with runs that nobody waits for.
+    /// The longest time that a single member fetches alone while no piece is held. Every client
+    /// waits for the first piece, so it should not share the registry's link with other runs.
     pub first_alone: Duration,
-    /// A piece that somebody holds and has not given to a waiting reader for this long is withheld, if pieces take less than an eighth of
-    /// it. Whoever withholds it is blamed.
+    /// A piece counts as withheld if its holder has not served it to a waiting reader for this
+    /// long, provided that pieces take less than an eighth of this time. The holder is then blamed.
     pub withheld: Duration,
 
-    // === the home: who knows whom ===
-    /// Homes next in rank that an active home tells of itself. A member that lacks every second member knows one of twelve in
-    /// 4095 of 4096 cases.
+    // === the home: introductions ===
+    /// The number of next-ranked members that an active home announces itself to. A member that is
+    /// missing half the cluster knows at least one of twelve in 4095 of 4096 cases.
     pub homes_told: usize,
-    /// The holder of a piece that came from the registry less than this ago is named only to members whose reader waits for it.
-    /// Others get the piece through neighbours.
+    /// For this long after a piece is fetched, its holder is listed only for members with a reader
+    /// waiting for it. Other members get the piece through their neighbours.
     pub spreading: Duration,
 
     // === the downloader and its home ===
-    /// After the home has named peers for an urgent piece, it is not asked for that piece again for this long.
+    /// The delay before an urgent piece is requested again after the home has listed peers for it.
     pub named_pause: Duration,
 
     // === the downloader and the registry ===
-    /// While a fetched piece waits longer than this for a neighbour to take it, no new lease is asked for: the uplink is slow, or the
-    /// neighbours are busy. The run that is being read goes on: to halt it costs time on fast links.
+    /// No new lease is requested while a fetched piece has waited longer than this for a neighbour
+    /// to take it, since the uplink is slow or the neighbours are busy. The current run continues,
+    /// because pausing it costs time on fast links.
     pub taken_within: Duration,
-    /// Registry runs of all tasks of a node at a time, unless a reader waits. Otherwise one slow node may fetch all layers of an
-    /// image.
+    /// Concurrent registry runs across all tasks of a node, unless a reader is waiting. Without
+    /// this limit, one slow node might fetch all layers of an image.
     pub runs_per_node: usize,
 
     // === the downloader and its neighbours ===
-    /// After this wait the piece that a reader needs comes before all others. At once, all nodes would take the same piece from its
-    /// fetcher.
+    /// After this wait, a reader's piece takes priority over all others. Without the delay, all
+    /// nodes would request the same piece from its fetcher.
     pub reader_patience: Duration,
-    /// New pieces are told to neighbours together after this. Late news costs time: 10 ms 2 %, 30 ms 13 % with 100 nodes.
+    /// New pieces are batched for this long before they are announced. With 100 nodes, a delay of
+    /// 10 ms costs 2 % and one of 30 ms costs 13 %.
     pub news_batch: Duration,
 
     // === pieces in flight, over all tasks ===
-    /// Uploads at a time. With fewer the link is idle when a receiver is slow. With more each piece arrives later.
+    /// Concurrent uploads. Fewer leave the link idle when a receiver is slow. More delay every
+    /// piece.
     pub uploads: usize,
-    /// The same at least, where the uplink is slower than the downlink.
+    /// The lower limit on upload slots when the uplink is slower than the downlink.
     pub uploads_min: usize,
-    /// Pieces in flight to this node: one more than a sender gives, so that the link is full though some come slowly. A turn that comes
-    /// when there are so many is left to others: kept until there is a place it would be a sender's idle slot.
+    /// Concurrent downloads. This is one more than a sender's uploads, so the link stays full even
+    /// if some are slow. At the limit, a turn is passed up, because holding it would idle one of
+    /// the sender's slots.
     pub downloads: usize,
-    /// Pieces in flight beyond that, at most, where answers take long beside pieces: what 10 Gb/s carry in 2.5 ms.
+    /// Limit on extra pieces in flight when latency is high relative to transfer time. A 10 Gb/s
+    /// link carries this many in 2.5 ms.
     pub more_in_flight: usize,
 }
 
 impl Tuning {
-    /// What agents use.
+    /// The values that agents use.
     pub const DEFAULT: Self = Self {
         fetchers: 5,
         first_alone: times::PAUSE,
@@ -86,10 +95,10 @@ impl Tuning {
         more_in_flight: 12,
     };
 
-    /// Switches a rule of [`RULES`] off.
+    /// Disables one of the [`RULES`].
     ///
     /// # Errors
-    /// If there is no such rule; names those that there are.
+    /// Returns a message that lists the valid rules if `rule` is unknown.
     pub fn without(&mut self, rule: &str) -> Result<(), String> {
         let Some((_, off)) = RULES.iter().find(|(name, _)| *name == rule) else {
             let names: Vec<&str> = RULES.iter().map(|(name, _)| *name).collect();
@@ -112,10 +121,10 @@ impl Default for Tuning {
 /// Longer than any pull.
 const NEVER: Duration = Duration::from_secs(1 << 20);
 
-/// A rule's name, and what switches it off.
+/// A rule's name and the function that disables it.
 type Rule = (&'static str, fn(&mut Tuning));
 
-/// The rules that can be switched off, to see what each is worth.
+/// The rules that can be disabled to measure their effect.
 pub const RULES: &[Rule] = &[
     ("first-alone", |it| it.first_alone = Duration::ZERO),
     ("homes-told", |it| it.homes_told = 0),

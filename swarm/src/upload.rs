@@ -1,12 +1,16 @@
-//! Whom to serve: a few pieces at a time, whose turn it is next, and which piece is named with it.
+//! The upload scheduler. It limits concurrent uploads, orders turns and suggests a piece with each
+//! turn.
 //!
-//! Who wants something of a task waits in line, and says which piece only when it is offered its turn: by then it knows what it
-//! lacks, and nothing that it might get elsewhere waits for a busy link. Tasks take turns; of those who want the same, the
-//! neediest comes first. Were the neediest of all tasks first, an image's last layers, of which nobody holds much yet, would keep
-//! its first ones from their end: their last pieces stayed with one holder for over fifteen seconds, until others who waited
-//! fetched them again (16 nodes at 25 Mb/s: 1.02 to 1.04 copies instead of 1.00 to 1.01).
+//! A peer queues for a task and picks a piece only when its turn comes. By then it knows what it
+//! still lacks, and no piece waits for a busy link while it is available elsewhere.
 //!
-//! How many pieces leave at a time depends on the uplink (`slots`) and on how long answers take (`lag`).
+//! Tasks are served round-robin. Within a task, the peer with the fewest pieces goes first.
+//! Ordering by need across all tasks would let an image's last layers, which have barely started,
+//! starve its first ones. In a measurement of that order, their last pieces stayed with one holder
+//! for over fifteen seconds and were then fetched again (16 nodes at 25 Mb/s: 1.02 to 1.04 copies
+//! instead of 1.00 to 1.01).
+//!
+//! The number of concurrent uploads depends on the uplink (`slots`) and on latency (`lag`).
 
 mod slots;
 
@@ -20,26 +24,27 @@ use crate::lag::Lag;
 use crate::tuning::{PIECES_BEFORE, Tuning};
 use slots::Slots;
 
-/// Turns that are offered, or taken and not begun, beyond the uploads in progress: while one piece leaves the next is asked for,
-/// so that the link is never idle for a round trip.
+/// Turns that may be offered or accepted in addition to the active uploads. The next piece is
+/// requested while one is being sent, so the link never idles for a round trip.
 pub const AHEAD: usize = 1;
 
-/// Peers that wait in line, per task: all neighbours, and some whom the home has sent.
+/// Limit on queued peers per task: all neighbours, plus some that the home has referred.
 pub const QUEUE_PER_TASK: usize = 64;
 
-/// Pairs of task and peer for which it is remembered how many pieces were given; with one more all are forgotten.
+/// Limit on upload counters, one per task and peer. Exceeding it clears all of them.
 const SHARES_MAX: usize = 8192;
 
-/// Names a request.
+/// Identifies a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// What is to be done next for a request.
+/// The next step for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Its turn has come: let the peer say which piece, then call [`Uploads::take`]; [`Uploads::finish`] if it wants none.
+    /// Offer the turn. Call [`Uploads::take`] when the peer picks a piece, or [`Uploads::finish`]
+    /// if it passes.
     Offer(Ticket),
-    /// Serve what it has said; call [`Uploads::finish`] afterwards.
+    /// Serve the chosen piece, then call [`Uploads::finish`].
     Serve(Ticket),
 }
 
@@ -50,11 +55,11 @@ pub struct Uploads {
     requests: BTreeMap<Ticket, Request>,
     /// Per task: when it last got a turn. A new task starts at the back of the queue.
     offered: BTreeMap<TaskId, u64>,
-    /// Turns that were offered.
+    /// The number of turns offered so far.
     offers: u64,
-    /// Pieces given so far, per task and peer.
+    /// The number of pieces served, per task and peer.
     shares: BTreeMap<(TaskId, NodeId), u32>,
-    /// Of tasks that this node is not getting, and that somebody wants.
+    /// Suggestion state for requested tasks that this node is not pulling.
     stocks: BTreeMap<TaskId, Stock>,
     slots: Slots,
     lag: Lag,
@@ -64,11 +69,11 @@ pub struct Uploads {
 struct Request {
     task: TaskId,
     peer: NodeId,
-    /// Pieces that the peer holds: the fewer, the needier.
+    /// The number of pieces that the peer holds. Fewer means higher priority.
     holds: u32,
-    /// The piece that was named to it, or that it has named.
+    /// The piece that was suggested to the peer, or that it chose.
     piece: Option<PieceIndex>,
-    /// The bytes of the piece that it has named, at most.
+    /// An upper bound on the size of the chosen piece.
     bytes: u32,
     state: State,
 }
@@ -77,7 +82,7 @@ struct Request {
 enum State {
     Waiting,
     Offered,
-    /// It has said which piece, and waits for an upload to end.
+    /// The peer has chosen a piece and is waiting for a slot.
     Ready,
     Active,
 }
@@ -89,7 +94,7 @@ impl Default for Uploads {
 }
 
 impl Uploads {
-    /// Nobody is served.
+    /// Creates an idle scheduler.
     #[must_use]
     pub fn new(tuning: &Tuning) -> Self {
         Self {
@@ -104,7 +109,8 @@ impl Uploads {
         }
     }
 
-    /// A peer that holds `holds` pieces of `task` wants one; `None` is "busy": the line is full, or it waits already.
+    /// Queues a peer that holds `holds` pieces of `task`. Returns `None` (busy) if the queue is
+    /// full or the peer is already in it.
     pub fn request(
         &mut self,
         task: TaskId,
@@ -118,7 +124,7 @@ impl Uploads {
         if waiting().count() >= QUEUE_PER_TASK || waiting().any(|request| request.peer == peer) {
             return None;
         }
-        // A peer that claims to hold little is believed as far as it has got little from here.
+        // A peer holds at least the pieces that this node has served it, whatever it claims.
         let holds = holds.max(self.shares.get(&(task, peer)).copied().unwrap_or_default());
         self.next += 1;
         let ticket = Ticket(self.next);
@@ -137,8 +143,8 @@ impl Uploads {
         Some((ticket, self.proceed()))
     }
 
-    /// The peer has said which piece it wants, one of at most so many bytes, so long `after` its turn was offered. Empty if it was
-    /// not its turn, or if it has to wait for an upload to end.
+    /// Records the peer's choice of a piece of at most `bytes`, made `after` the turn was offered.
+    /// Returns no steps if the peer had no turn or must wait for a slot.
     pub fn take(
         &mut self,
         ticket: Ticket,
@@ -152,7 +158,8 @@ impl Uploads {
                 let named = request.piece.replace(piece);
                 if let Some(stock) = self.stocks.get_mut(&request.task) {
                     stock.left.remove(piece);
-                    // What was named in vain others have, unless the first piece came before it.
+                    // A peer that skips the suggested piece already has it, unless it chose the
+                    // first piece instead.
                     if let Some(named) = named.filter(|_| piece.0 > 0) {
                         stock.left.remove(named);
                     }
@@ -171,8 +178,8 @@ impl Uploads {
         self.proceed()
     }
 
-    /// The piece to name on a turn that is offered, of a task that this node is not getting and of which it has `have`: each once before
-    /// any is named again.
+    /// Returns the piece to suggest with a turn, for a task that this node is not pulling. Each
+    /// piece in `have` is suggested once before any is repeated.
     pub fn name(&mut self, ticket: Ticket, have: &Bitmap) -> Option<PieceIndex> {
         let task = self.requests.get(&ticket)?.task;
         let under_way: BTreeSet<PieceIndex> =
@@ -189,7 +196,7 @@ impl Uploads {
         piece
     }
 
-    /// A request is over, whether it was being served or waited; returns what follows for others.
+    /// Ends an active or queued request and returns the steps for other requests.
     pub fn finish(&mut self, ticket: Ticket) -> Vec<Step> {
         if let Some(request) = self.requests.remove(&ticket)
             && self.of(&request.task).next().is_none()
@@ -200,24 +207,24 @@ impl Uploads {
         self.proceed()
     }
 
-    /// A piece of so many bytes has left, so long after it began to; to be told before [`Self::finish`]. `gets` is what comes to this
-    /// node meanwhile, in bytes per second, as [`crate::intake`] knows it.
+    /// Records that an upload of `bytes` completed in `took`. Call this before [`Self::finish`].
+    /// `gets` is this node's download rate in bytes per second, from [`crate::intake`].
     pub fn gave(&mut self, bytes: u32, took: Duration, gets: Option<u64>) {
         let active = self.active();
         self.lag.gave(took, active);
-        // For as long as an answer takes nothing has left any more, and the word of that was on its way.
+        // For one response time, nothing was being sent and the acknowledgement was in transit.
         self.slots
             .gave(bytes, took.saturating_sub(self.lag.answer()), active, gets);
     }
 
-    /// How many may be in progress at present.
+    /// The current number of upload slots.
     #[must_use]
     pub fn slots(&self) -> usize {
         self.slots.allowed() + self.more()
     }
 
-    /// How many of these there are since answers take long beside pieces, no more than their bytes have room for, which are held in
-    /// memory.
+    /// The extra slots for high latency. They are capped by the byte limit, since pieces are held
+    /// in memory.
     fn more(&self) -> usize {
         let named = self
             .requests
@@ -229,13 +236,13 @@ impl Uploads {
         self.lag.more().min(fit.saturating_sub(self.slots.most()))
     }
 
-    /// How long peers take to answer, zero if that is not known: to be told to [`crate::intake::Intake::widen`].
+    /// The peers' response time, or zero if unknown. Pass it to [`crate::intake::Intake::widen`].
     #[must_use]
     pub fn answer(&self) -> Duration {
         self.lag.answer()
     }
 
-    /// Uploads in progress.
+    /// The number of active uploads.
     #[must_use]
     pub fn active(&self) -> usize {
         self.requests
@@ -250,10 +257,10 @@ impl Uploads {
             .filter(move |request| request.task == *task)
     }
 
-    /// Fills slots: first with those who have said what they want, then by offering turns.
+    /// Fills free slots with peers that have chosen a piece, then offers turns.
     fn proceed(&mut self) -> Vec<Step> {
         let mut steps = Vec::new();
-        // Neither goes by what is done here.
+        // The loops below change neither value.
         let (slots, turns) = (self.slots(), AHEAD + self.lag.turns().min(self.more()));
         while self.active() < slots
             && let Some(ticket) = self.foremost(State::Ready)
@@ -274,7 +281,7 @@ impl Uploads {
         steps
     }
 
-    /// Requests that do more than wait in line.
+    /// The number of requests that have left the queue.
     fn placed(&self) -> usize {
         self.requests
             .values()
@@ -288,8 +295,9 @@ impl Uploads {
         }
     }
 
-    /// The neediest of the task that has waited longest for a turn. Where everything was given once those who have it spread it, and
-    /// others come first for some turns.
+    /// Returns the neediest peer of the task that has waited longest for a turn. A task whose
+    /// pieces have all been served once is delayed by a few turns, since its receivers can spread
+    /// it.
     fn foremost(&self, state: State) -> Option<Ticket> {
         let candidates = self
             .requests
@@ -309,22 +317,25 @@ impl Uploads {
     }
 }
 
-/// What one node alone has of a task, and which of it to name to whoever is offered a turn. Those who are offered turns do not know
-/// of each other: where each takes one of the rarest at random, many take the same (of thirteen the last is to be expected on the
-/// forty-first turn). Simulated with 16 nodes: 1.062 instead of 1.091 times the bound.
+/// The pieces that only this node has, which it suggests in rotation along with turns.
+///
+/// Peers choose independently. If each took a random rarest piece, many would take the same one: of
+/// thirteen pieces, the last is expected on the forty-first turn. In a simulation with 16 nodes,
+/// suggestions reduce the time from 1.091 to 1.062 times the bound.
 #[derive(Debug, Default)]
 pub struct Unshared {
-    /// On how many turns each was named.
+    /// How often each piece was suggested.
     named: BTreeMap<PieceIndex, u32>,
 }
 
 impl Unshared {
-    /// Pieces that are looked at: more than turns that are offered or served at a time, so that each of those names another.
+    /// Limit on candidate pieces. It exceeds the number of concurrent turns, so each gets a
+    /// different suggestion.
     pub const PIECES_MAX: usize = 32;
 
-    /// These are the pieces now, in their order.
+    /// Replaces the candidates. `pieces` must be sorted.
     pub fn set(&mut self, pieces: impl Iterator<Item = PieceIndex> + Clone) {
-        // Asked after every event, and seldom another.
+        // This runs after every event, and the set rarely changes.
         if self.named.keys().copied().eq(pieces.clone()) {
             return;
         }
@@ -332,7 +343,7 @@ impl Unshared {
         self.named = pieces.map(named).collect();
     }
 
-    /// The piece to name on the next turn: the one that was named least.
+    /// Returns the piece that was suggested least often.
     pub fn name(&mut self) -> Option<PieceIndex> {
         let (piece, named) = self.named.iter_mut().min_by_key(|(_, named)| **named)?;
         *named += 1;
@@ -340,12 +351,12 @@ impl Unshared {
     }
 }
 
-/// What there is to name of a task that this node is not getting.
+/// Suggestion state for a task that this node is not pulling.
 #[derive(Debug)]
 struct Stock {
-    /// What nobody has taken since the last time that nothing was left.
+    /// Pieces that no peer has taken in the current round.
     left: Bitmap,
-    /// All of it was taken once: others have it.
+    /// Whether every piece has been taken at least once.
     spreads: bool,
 }
 
@@ -364,7 +375,7 @@ mod tests {
         NodeId::from_bytes([byte; 16])
     }
 
-    /// The peer names a small piece at once.
+    /// The peer immediately chooses a small piece.
     fn take(uploads: &mut Uploads, ticket: Ticket) -> Vec<Step> {
         uploads.take(ticket, PieceIndex(0), 1, Duration::ZERO)
     }
@@ -385,10 +396,10 @@ mod tests {
         assert_eq!(
             names,
             [0, 1, 1, 2, 0],
-            "who takes another piece than was named has that one"
+            "a peer that skips a suggested piece already has it"
         );
         uploads.finish(waits);
-        assert!(uploads.stocks.is_empty(), "what nobody wants is forgotten");
+        assert!(uploads.stocks.is_empty(), "unrequested tasks are dropped");
     }
 
     #[test]
@@ -428,7 +439,7 @@ mod tests {
         assert_eq!(
             uploads.finish(poor),
             [Step::Offer(rich)],
-            "who wants nothing any more leaves its turn to the next"
+            "a withdrawn turn goes to the next peer"
         );
         assert_eq!(uploads.active(), Tuning::DEFAULT.uploads);
     }
@@ -477,14 +488,14 @@ mod tests {
         let left: Vec<Ticket> = uploads.requests.keys().copied().collect();
         left.into_iter()
             .for_each(|ticket| drop(uploads.finish(ticket)));
-        assert!(uploads.offered.is_empty(), "what nobody wants is forgotten");
+        assert!(uploads.offered.is_empty(), "unrequested tasks are dropped");
     }
 
     #[test]
     fn tasks_that_come_again_as_soon_as_they_are_served_leave_turns_to_others() {
         let mut uploads = Uploads::default();
         let mut steps = Vec::new();
-        // One of each of the first tasks, and many of the last, who hold more.
+        // One peer for each of the first tasks, and many peers with more pieces for the last.
         for number in 1..=20 {
             steps.extend(uploads.request(task(number), peer(number), 0).unwrap().1);
             steps.extend(uploads.request(task(99), peer(number), 60).unwrap().1);
@@ -500,7 +511,7 @@ mod tests {
             steps.extend(uploads.finish(ticket));
             steps.extend(uploads.request(task, peer, holds).unwrap().1);
         }
-        // Of 21 tasks four or five have their turn at the moment, and the others wait for the next.
+        // Four or five of the 21 tasks have a turn at any moment, and the others wait.
         assert!((10..=15).contains(&turns[1]), "one in 16: {turns:?}");
     }
 
@@ -516,7 +527,7 @@ mod tests {
             [name(&[3, 5]), name(&[3, 5]), name(&[3, 5])],
             [Some(3), Some(5), Some(3)]
         );
-        assert_eq!(name(&[3, 5, 9]), Some(9), "what is new was not named yet");
+        assert_eq!(name(&[3, 5, 9]), Some(9), "a new piece comes first");
         assert_eq!(
             [name(&[3, 5, 9]), name(&[3, 9]), name(&[3, 9])],
             [Some(5), Some(9), Some(3)]
@@ -545,8 +556,9 @@ mod tests {
         );
     }
 
-    /// Gives `pieces` of so many bytes to peers that want the next at once and take `answer` to name it, on a way out where one takes
-    /// `piece`, while so many bytes per second come. Returns the most that left at a time.
+    /// Serves `pieces` of `bytes` each to peers that always want more and respond in `answer`. The
+    /// uplink sends one piece in `piece`, and the download rate is `gets`. Returns the peak number
+    /// of concurrent uploads.
     fn give(
         uploads: &mut Uploads,
         pieces: usize,
@@ -591,14 +603,14 @@ mod tests {
         let (far, fast) = (Duration::from_millis(1), Duration::from_micros(210));
         let rate = u64::from(PIECE) * 1_000_000 / 210;
         let mut uploads = Uploads::default();
-        // Five leave while an answer is on its way.
+        // Five pieces fit in one response time.
         assert!(give(&mut uploads, 100, PIECE, far, fast, rate) >= Tuning::DEFAULT.uploads + 5);
         assert!(
             uploads.slots() >= Tuning::DEFAULT.uploads + 5,
             "{}",
             uploads.slots()
         );
-        // The same peers, and a fifth of the rate out.
+        // The same peers, with a fifth of the upload rate.
         give(&mut uploads, 100, PIECE, far, fast * 5, rate);
         assert!(
             uploads.slots.allowed() < Tuning::DEFAULT.uploads

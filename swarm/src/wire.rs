@@ -1,7 +1,9 @@
-//! What peers say to each other on a stream. Each stream begins with [`Open`]; what follows depends on it.
+//! The messages that peers exchange on streams. Each stream starts with an [`Open`], which
+//! determines the rest.
 //!
-//! A request names a digest and pieces, a tag by its hash, or an image, nothing else: no URL, no path, no address (S2, S11). Encoded
-//! with postcard; variants are only ever added at the end. docs/wire.md describes the bytes.
+//! A request can name only a digest and pieces, a tag's hash, or an image. It never carries a URL,
+//! path or address (S2, S11). Messages are encoded with postcard, and new variants are only ever
+//! appended. docs/wire.md describes the bytes.
 
 use std::time::Duration;
 
@@ -17,12 +19,12 @@ use crate::tags::{Accepts, TagAnswer, TagId, TagNews};
 /// The first frame of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Open {
-    /// One tracker call; the answer is one [`Reply`] and the end of the stream.
+    /// A tracker call. The response is one [`Reply`], and then the stream ends.
     Call(Call),
-    /// A session about a task; both sides send [`SessionFrame`]s until one ends it.
+    /// A session for a task. Both sides send [`SessionFrame`]s until one ends it.
     Session(Offer),
-    /// One piece, on a turn that was offered; the answer is a [`PieceReply`] other than `Queued`, which may precede it, followed
-    /// by the bytes if it is `Piece`.
+    /// Requests one piece on an offered turn. The response is a [`PieceReply`], possibly after some
+    /// `Queued` frames. The bytes follow if it is `Piece`.
     Piece {
         /// The task.
         task: TaskId,
@@ -31,36 +33,40 @@ pub enum Open {
         /// The turn, from [`TurnReply::Turn`].
         ticket: u64,
     },
-    /// A turn to take a piece; the answer is a [`TurnReply`] other than `Queued`, which may precede it. The end of the stream
-    /// leaves the turn to others; a peer that uses it keeps the stream open until the piece has come, or asks for the next turn on it
-    /// by a [`LineFrame`] as soon as it has named the piece.
+    /// Requests a turn. The response is a [`TurnReply`], possibly after some `Queued` frames.
+    ///
+    /// Closing the stream gives up the turn. A peer that uses the turn keeps the stream open until
+    /// the piece has arrived, or requests the next turn with a [`LineFrame`] once it has chosen the
+    /// piece.
     Ask {
         /// The task.
         task: TaskId,
-        /// How many pieces of it the asker holds: who holds the fewest is served first.
+        /// The number of pieces that the requester holds. The peer with the fewest is served first.
         holds: u32,
     },
-    /// What an operator wants of the receiver; the answer is a [`CommandReply`] other than `Working`, which may precede it.
+    /// An operator's command. The response is a [`CommandReply`], possibly after some `Working`
+    /// frames.
     Command(Command),
-    /// What people call the receiver; the answer is an [`Introduction`].
+    /// Requests the receiver's human-readable name. The response is an [`Introduction`].
     Introduce,
-    /// A request about images by their names follows, which the crate `images` of the agent defines.
+    /// A request about images by name follows. The agent's `images` crate defines it.
     Images,
 }
 
-/// What people call a member.
+/// A member's human-readable name and zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     /// `node.name`.
     pub name: String,
-    /// Its zone; empty where it has none.
+    /// Its zone, or empty if it has none.
     pub zone: String,
 }
 
-/// What an operator wants of a member.
+/// An operator's command to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Get a task from other members, and keep it like one that a client has asked for. The registry is not asked.
+    /// Fetch a task from other members, never from the registry, and cache it as if a client had
+    /// requested it.
     Fetch {
         /// The task.
         task: TaskId,
@@ -74,18 +80,18 @@ pub enum Command {
     },
 }
 
-/// The answer to a [`Command`].
+/// The response to a [`Command`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandReply {
-    /// The member is at it. Said once a second.
+    /// The command is in progress. Sent once a second.
     Working,
-    /// It is done.
+    /// The command succeeded.
     Done,
-    /// `Remove`: the task is being pulled or read, and stays.
+    /// `Remove`: the task is being pulled or read, so it was kept.
     InUse,
-    /// `Remove`: nothing of the task is here.
+    /// `Remove`: the member holds nothing of the task.
     NotHeld,
-    /// `Fetch`: no other member gave the task.
+    /// `Fetch`: no other member served the task.
     Failed,
 }
 
@@ -102,27 +108,27 @@ pub enum Call {
     ServiceDown(ServiceDownRequest),
     /// See [`darter_tracker::Tracker::report_error`].
     ReportError(ClientErrorRequest),
-    /// What another home of the task knows, which tells what it knows itself.
+    /// Exchanges state between two homes of a task.
     Compare(HomeNews),
-    /// What a tag means, to one of its homes.
+    /// Looks up a tag at one of its homes.
     AskTag {
         /// The tag.
         tag: TagId,
-        /// What the asker's client accepts.
+        /// The media types that the caller's client accepts.
         accepts: Accepts,
-        /// An answer that is as old or older is of no use.
+        /// A result must be younger than this.
         fresh: Duration,
     },
-    /// What the caller has learnt of a tag.
+    /// Reports a result for a tag.
     TellTag {
         /// The tag.
         tag: TagId,
-        /// What.
+        /// The report.
         news: TagNews,
     },
 }
 
-/// The home's answer to a [`Call`].
+/// The home's response to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// To `Register`.
@@ -133,104 +139,108 @@ pub enum Reply {
     Reported(ReportPieceResponse),
     /// To `ServiceDown`, `ReportError` and `TellTag`.
     Done,
-    /// To any: it failed.
+    /// To any call that failed.
     Failed(TrackerError),
-    /// To `Compare`; nothing where nobody has come to the answering member with this task.
+    /// To `Compare`. `None` if no member uses the responder as home for this task.
     Compared(Option<HomeNews>),
     /// To `AskTag`.
     Tag(TagAnswer),
 }
 
-/// What one home of a task tells another, where members disagree about who is home.
+/// The state that homes of one task exchange when members disagree about which is the home.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeNews {
     /// The task.
     pub task: TaskId,
-    /// How the sender cuts it.
+    /// The sender's piece layout.
     pub geometry: Geometry,
-    /// What one or the other of its members holds.
+    /// The pieces that any of its members holds.
     pub held: Bitmap,
-    /// What they are fetching from the registry.
+    /// The pieces that its members are fetching from the registry.
     pub lent: Vec<PieceRange>,
-    /// Some of its members, others each time.
+    /// A rotating sample of its members.
     pub members: Vec<NodeId>,
-    /// Other homes that have told the sender, and what the members of each hold or fetch: the receiver may know none of them.
+    /// Other homes that have contacted the sender, with the pieces that their members hold or
+    /// fetch. The receiver may not know them.
     pub others: Vec<(NodeId, Bitmap)>,
 }
 
-/// What an asker says on the stream of [`Open::Ask`] after [`TurnReply::Turn`]. A stream for each turn would take more packets.
+/// A requester's frame on an [`Open::Ask`] stream after [`TurnReply::Turn`]. Reusing the stream
+/// takes fewer packets than one stream per turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LineFrame {
-    /// One more turn, answered like the first. The turn before is used: the asker has said which piece it takes, or will at once.
+    /// Requests another turn, which is answered like the first. The previous turn counts as used:
+    /// the requester has chosen its piece or is about to.
     Again {
-        /// How many pieces of the task it holds by now.
+        /// The number of pieces that the requester now holds.
         holds: u32,
     },
-    /// The turn is left to others.
+    /// Passes up the turn.
     Pass,
 }
 
-/// What one side of a session holds when it begins.
+/// One side's pieces at the start of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     /// The task.
     pub task: TaskId,
-    /// How the sender cuts it; `None` if it does not know the task.
+    /// The sender's piece layout, or `None` if it does not know the task.
     pub geometry: Option<Geometry>,
-    /// What the sender holds; `None` is nothing.
+    /// The pieces that the sender holds, if any.
     pub have: Option<Bitmap>,
-    /// Ignored. Some agents name the sender's home here.
+    /// Ignored. Some agents send their home here.
     pub home: Option<NodeId>,
 }
 
-/// What either side of a session says after the opening one's offer.
+/// A frame of a session after the initiator's offer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionFrame {
-    /// The other side's offer, its first frame.
+    /// The responder's offer, which is its first frame.
     Offer(Offer),
-    /// The sender holds these pieces as well.
+    /// The sender now also holds these pieces.
     Have(Vec<PieceRange>),
-    /// The sender needs no more news; it still gives what it offered.
+    /// The sender needs no more updates but still serves the pieces it offered.
     Finished,
-    /// Ignored. Some agents name the sender's home with it.
+    /// Ignored. Some agents send their home in this frame.
     Home(NodeId),
 }
 
-/// The answer to [`Open::Ask`].
+/// The response to [`Open::Ask`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnReply {
-    /// It is the asker's turn: it may take one piece, if it says at once which.
+    /// The requester may take one piece if it chooses it immediately.
     Turn {
-        /// Names the turn in [`Open::Piece`].
+        /// Identifies the turn in [`Open::Piece`].
         ticket: u64,
-        /// What the sender would rather give than other pieces that are as rare: nobody else has it, and others were named others.
+        /// The piece that the sender prefers over equally rare ones. No other member has it, and
+        /// other peers got different suggestions.
         rather: Added<PieceIndex>,
     },
-    /// Too many others wait.
+    /// The queue is full.
     Busy,
     /// The sender has nothing of the task.
     NotHeld,
-    /// It is not the asker's turn yet. Said now and then until another answer follows, so that waiting in line is not taken
-    /// for silence.
+    /// The request is still queued. Sent periodically until the final response, so that waiting is
+    /// not mistaken for silence.
     Queued,
 }
 
-/// The answer to a piece request.
+/// The response to a piece request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PieceReply {
-    /// The piece follows: exactly `length` bytes.
+    /// Exactly `length` bytes of the piece follow.
     Piece {
-        /// Who vouches for it.
+        /// The signed digest of the piece.
         proof: PieceProof,
-        /// Bytes that follow.
+        /// The number of bytes that follow.
         length: u32,
     },
-    /// The turn is over, or was not the asker's; ask again, or somebody else.
+    /// The turn has expired or was not the requester's. Retry, or try another peer.
     Busy,
     /// The sender does not have the piece.
     NotHeld,
-    /// It is not the asker's turn yet. Said now and then until another answer follows, so that waiting in line is not taken
-    /// for silence.
+    /// The request is still queued. Sent periodically until the final response, so that waiting is
+    /// not mistaken for silence.
     Queued,
 }
 
@@ -238,7 +248,7 @@ pub enum PieceReply {
 mod tests {
     use super::*;
 
-    /// docs/wire.md has these bytes; a member of an earlier version finds a variant that it does not know.
+    /// docs/wire.md lists these bytes. An older member sees an unknown variant.
     #[test]
     fn what_was_added_stands_at_the_end() {
         let (tag, accepts) = (TagId::new("https://r:443", "a", "b"), Accepts::new(["c/d"]));

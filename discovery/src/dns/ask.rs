@@ -1,4 +1,4 @@
-//! One round of questions: SRV and the addresses of its targets, or addresses alone.
+//! One round of queries: SRV records and their targets' addresses, or addresses alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,16 +17,16 @@ use hickory_resolver::system_conf::read_system_conf;
 use super::Query;
 use crate::index::SEEDS_PER_SOURCE_MAX;
 
-/// How long a server has for an answer before the next one, or the same one again, is asked.
+/// Timeout per query before the next server is tried, or the same one again.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// Targets of SRV records that are looked up at a time, where the answer does not bring their addresses along.
+/// Concurrent lookups of SRV targets whose addresses were not included in the response.
 const LOOKUPS_AT_ONCE: usize = 8;
 
-/// How long an answer lives whose records do not say so.
+/// The TTL of a result that specifies none.
 const TTL_UNSAID: Duration = Duration::from_secs(5);
 
-/// Why a name could not be asked for: the resolver's fault or the network's, so it is worth trying again.
+/// A failed lookup. The resolver or the network is at fault, so a retry may succeed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     #[error("the host's resolver configuration cannot be used: {0}")]
@@ -35,7 +35,7 @@ pub(super) enum Failure {
     Resolver(#[from] NetError),
     #[error("the resolver refuses to answer for this name")]
     Refused,
-    /// The operator's: no question has an answer that fits.
+    /// Every response was too large. The operator must fix this.
     #[error(
         "it has more records than an answer of DNS holds; give some of them a name of their own, or use another source"
     )]
@@ -44,28 +44,29 @@ pub(super) enum Failure {
     Late,
 }
 
-/// What a round found.
+/// The result of a round.
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) seeds: BTreeSet<SocketAddr>,
-    /// How long all of it is true.
+    /// How long the whole result is valid.
     pub(super) ttl: Duration,
-    /// Whether every question was answered. Where one was not, what was known before stands in.
+    /// Whether every query was answered. Earlier results fill in for those that were not.
     pub(super) complete: bool,
 }
 
-/// What one question gave.
+/// The result of one query.
 enum Found {
     Records(Lookup),
-    /// There are none, for so long.
+    /// There are no records. Carries the negative TTL.
     Nothing(Option<Duration>),
-    /// The server does not answer for such names. Some say so instead of "nothing" for what is below a name of theirs.
+    /// The server refused the name. Some servers do this instead of returning no records for
+    /// subdomains of their names.
     Refused,
-    /// There are more than an answer holds, over TCP as well.
+    /// The records do not fit in a response, even over TCP.
     TooMany,
 }
 
-/// The addresses of one target, in a round.
+/// The addresses of one target in a round.
 struct Target {
     name: Name,
     port: u16,
@@ -75,7 +76,7 @@ struct Target {
 }
 
 impl Target {
-    /// One of which nothing is known yet.
+    /// Creates a target without addresses.
     fn new(name: Name, port: u16) -> Self {
         Self {
             name,
@@ -87,7 +88,7 @@ impl Target {
     }
 }
 
-/// Asks, and remembers what it was told of every target.
+/// Runs queries and remembers the last addresses of each target.
 #[derive(Default)]
 pub(super) struct Asker {
     resolver: Option<TokioResolver>,
@@ -95,12 +96,12 @@ pub(super) struct Asker {
 }
 
 impl Asker {
-    /// Forgets the connections to the servers and which they are, not what they said.
+    /// Drops the resolver with its connections and server list, but keeps the results.
     pub(super) fn reset(&mut self) {
         self.resolver = None;
     }
 
-    /// Asks all that has to be asked of a name.
+    /// Runs all queries for a name.
     pub(super) async fn ask(&mut self, query: &Query) -> Result<Round, Failure> {
         let resolver = match &self.resolver {
             Some(resolver) => resolver.clone(),
@@ -116,7 +117,8 @@ impl Asker {
                     ttl = ttl.min(lives.unwrap_or(ttl));
                 }
                 Found::Refused => {}
-                // Addresses take a fraction of the room; the plain name has the records of all ports, which is more still.
+                // Try addresses, which are much smaller. The plain name's SRV records cover all
+                // ports and would be larger still.
                 Found::TooMany => {
                     too_many = true;
                     break;
@@ -147,7 +149,8 @@ impl Asker {
         Ok(self.round(vec![target], ttl))
     }
 
-    /// The addresses of the targets of SRV records. Weights and priorities say whom to prefer; all of them are seeds.
+    /// Resolves the targets of SRV records. All targets are seeds, regardless of weight and
+    /// priority.
     async fn targets(
         &mut self,
         resolver: &TokioResolver,
@@ -158,7 +161,7 @@ impl Asker {
         for record in lookup.answers() {
             ttl = ttl.min(lives(record));
             if let RData::SRV(srv) = &record.data {
-                // A lone dot says that there is no such service here, RFC 2782.
+                // A lone dot means that the service is not available (RFC 2782).
                 if !srv.target.is_root() {
                     targets.insert((srv.target.to_lowercase(), srv.port));
                 }
@@ -185,7 +188,7 @@ impl Asker {
         self.round(found, ttl)
     }
 
-    /// Puts a round together, with what is known from before where a question was not answered.
+    /// Assembles a round, using earlier results for unanswered queries.
     fn round(&mut self, targets: Vec<Target>, ttl: Duration) -> Round {
         let mut known = BTreeMap::new();
         let mut round = Round {
@@ -217,7 +220,7 @@ impl Asker {
     }
 }
 
-/// A resolver without a cache: the records' own time is what decides when they are asked for again.
+/// Builds a resolver without a cache, so that only the records' TTLs decide when to query again.
 fn resolver(servers: &[SocketAddr]) -> Result<TokioResolver, Failure> {
     let mut builder = if servers.is_empty() {
         TokioResolver::builder_tokio().map_err(Failure::System)?
@@ -238,7 +241,7 @@ fn resolver(servers: &[SocketAddr]) -> Result<TokioResolver, Failure> {
     builder.build().map_err(Failure::System)
 }
 
-/// The resolvers that the host names; none if that cannot be read.
+/// The host's resolvers, or an empty list if its configuration cannot be read.
 pub(super) fn system_servers() -> Vec<SocketAddr> {
     let config = read_system_conf().map(|(config, _)| config);
     let mut servers: Vec<_> = config
@@ -251,7 +254,7 @@ pub(super) fn system_servers() -> Vec<SocketAddr> {
                 .map(|connection| SocketAddr::new(server.ip, connection.port))
         })
         .collect();
-    // Once for UDP and once for TCP.
+    // Each server is listed for both UDP and TCP.
     servers.dedup();
     servers
 }
@@ -268,7 +271,7 @@ fn parse(name: &str) -> Result<Name, Failure> {
 
 async fn look_up(resolver: &TokioResolver, name: Name, kind: RecordType) -> Result<Found, Failure> {
     let error = match resolver.lookup(name, kind).await {
-        // An alias without what it is an alias for comes as an answer as well.
+        // A dangling alias also counts as a successful lookup.
         Ok(lookup)
             if lookup
                 .answers()
@@ -296,7 +299,7 @@ async fn look_up(resolver: &TokioResolver, name: Name, kind: RecordType) -> Resu
     }
 }
 
-/// The addresses of a name, of both families. Fails if neither was answered.
+/// Resolves both address families of a name. Fails if neither query was answered.
 async fn addresses(resolver: &TokioResolver, name: Name, port: u16) -> Result<Target, Failure> {
     let (v4, v6) = tokio::join!(
         look_up(resolver, name.clone(), RecordType::A),
@@ -317,9 +320,9 @@ async fn addresses(resolver: &TokioResolver, name: Name, port: u16) -> Result<Ta
                 answered = true;
                 target.ttl = target.ttl.min(lives.unwrap_or(target.ttl));
             }
-            // A server that has one family and refuses the other is a complete answer.
+            // A server may serve one family and refuse the other. The result is still complete.
             Ok(Found::Refused) => {}
-            // The other family will do.
+            // The other family is enough.
             Ok(Found::TooMany) => failure = Some(Failure::TooMany),
             Err(error) => {
                 target.complete = false;
@@ -334,7 +337,7 @@ async fn addresses(resolver: &TokioResolver, name: Name, port: u16) -> Result<Ta
     }
 }
 
-/// The addresses of a target that the answer brought along, which spares two questions for each.
+/// Returns a target's addresses from the additional section, which saves two queries.
 fn brought_along(lookup: &Lookup, name: &Name, port: u16) -> Option<Target> {
     let mut target = Target::new(name.clone(), port);
     for record in lookup.additionals() {

@@ -1,17 +1,17 @@
-//! List, then watch, again and again: what each failure means, and that none of them costs the seeds that are known.
+//! The list-and-watch loop. No failure discards the known seeds.
 //!
-//! Only an agent that is alone watches. Once a member has answered, gossip knows more than the server, and each change of an
-//! object would go to every agent of the cluster: then everything is listed now and then, and that is all.
+//! Only an agent that is alone watches. Once it has joined, gossip knows more than the API server,
+//! and a watch would send every change to every agent. A joined agent only lists periodically.
 //!
-//! | what happens | what is done |
+//! | event | reaction |
 //! |---|---|
-//! | the watch ends or breaks off | watch on from the version that was seen last |
-//! | the version is too old (410) | list again; the seeds stay until the list is complete and replaces them |
-//! | an event that cannot be understood, or an error in the stream | list again: what it said is not known |
-//! | the server refuses, is slow or away | wait, longer each time, and do the same again |
-//! | nothing, for [`RESYNC`] | list again: a change may never have been told, or nobody has watched |
+//! | the watch ends or is interrupted | resume from the last version seen |
+//! | the version is too old (410) | list again, keeping the seeds until the list is complete |
+//! | a malformed event or an error in the stream | list again, since a change may be lost |
+//! | the server refuses, is slow or is down | retry with backoff |
+//! | [`RESYNC`] has passed | list again, since a change may have been missed |
 //! | the agent has joined | end the watch |
-//! | the agent is alone again | list at once, and watch |
+//! | the agent is alone again | list immediately, then watch |
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,76 +31,79 @@ use crate::Update;
 use crate::backoff::Backoff;
 use crate::index::{SEEDS_PER_SOURCE_MAX, SourceId};
 
-/// How long one page, or the beginning of a watch, may take. A server that needs longer is overloaded, and a question that is
-/// given up and asked later is the smaller burden.
+/// Timeout for one page or for the start of a watch. A slower server is overloaded, and retrying
+/// later puts less load on it.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// How long a watch is asked for, at least; up to as much again is added. Since nothing needs to come on a watch, this is
-/// also how long a connection that died without a word goes unnoticed.
+/// The minimum watch duration. Jitter adds up to as much again. A watch may be idle, so this is
+/// also how long a dead connection can go unnoticed.
 const WATCH: Duration = Duration::from_secs(120);
 
-/// How much longer than asked for a watch may last: the server is to end it, this is for one that cannot.
+/// Extra time after which the client ends a watch that the server should have ended.
 const WATCH_GRACE: Duration = Duration::from_secs(5);
 
-/// A watch that lasted this long ended for another reason than those before it.
+/// A watch that lasts this long resets the backoff.
 const STEADY: Duration = Duration::from_secs(10);
 
-/// How often everything is listed although every change should have been told; up to a fifth is added.
+/// Interval between full lists, even if no change should have been missed. Jitter adds up to a
+/// fifth.
 const RESYNC: Duration = Duration::from_secs(30 * 60);
 
-/// Pages of one list, which ends as soon as there are as many addresses as are kept: so many objects without any have no use.
+/// Limit on pages per list. A list ends once it has enough addresses, so only objects without
+/// addresses can reach this.
 const PAGES_MAX: usize = 128;
 
-/// The longest event. An object in etcd has up to 1.5 MiB.
+/// Maximum event size. etcd stores objects of up to 1.5 MiB.
 const EVENT_BYTES_MAX: usize = 2 << 20;
 
-/// The failure in a row that is told of. Connections break, and an API server that has just started knows no role yet: it refuses
-/// everybody for a second.
+/// The number of consecutive failures that triggers a warning. Connections break occasionally, and
+/// a freshly started API server refuses all requests for a second until it knows its roles.
 const TOLD_AT: u32 = 3;
 
-/// The longest pause that a server is granted.
+/// The longest backoff that a server can request.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Why following came to an end. All are worth trying again, some only with other credentials.
+/// A failed request. Every kind is retried, though some need different credentials to succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Failure {
-    /// This agent's: it is not told where the server is, or by credentials that cannot be read.
+    /// The server's address is not configured, or the credentials cannot be read.
     #[error("the Kubernetes API cannot be used from here: {0}")]
     Configuration(String),
-    /// The operator's: the agent's account may not ask for this.
+    /// The agent's account lacks permission. The operator must fix this.
     #[error("the API server does not let the agent's account do that ({code}): {message}")]
     Forbidden { code: u16, message: String },
-    /// Nobody's: history is kept for some minutes only. The version is of no more use.
+    /// The resource version has expired. This is normal, since history is kept for only a few
+    /// minutes.
     #[error("the version is too old")]
     Expired,
-    /// The server's.
+    /// The server returned another error.
     #[error("the API server refuses ({code}): {message}")]
     Refused {
         code: u16,
         message: String,
         pause: Option<Duration>,
     },
-    /// The server's, or the network's.
+    /// The server or the network is down.
     #[error("the API server cannot be reached: {0}")]
     Unreachable(String),
-    /// The network's: the answer broke off, or has no end.
+    /// The response was interrupted or exceeded its size limit.
     #[error("the answer broke off: {0}")]
     Broken(String),
-    /// The server's: this is no answer to what was asked. What it should have said is not known.
+    /// The response could not be parsed, so its content is lost.
     #[error("the answer cannot be understood: {0}")]
     Malformed(String),
-    /// The server's, or the network's.
+    /// The server or the network is too slow.
     #[error("no answer within {} s", ANSWER_MAX.as_secs())]
     Late,
 }
 
 impl Failure {
-    /// Whether the operator has to do something before it can get better.
+    /// Whether the failure needs action from the operator.
     pub(super) fn is_for_the_operator(&self) -> bool {
         matches!(self, Self::Configuration(_) | Self::Forbidden { .. })
     }
 
-    /// How long the server wants to be left alone.
+    /// The backoff that the server asked for.
     pub(super) fn pause(&self) -> Duration {
         let Self::Refused {
             pause: Some(pause), ..
@@ -112,7 +115,7 @@ impl Failure {
     }
 }
 
-/// Follows the objects of a server until nobody listens.
+/// Follows the server's objects until `updates` is closed.
 pub(super) async fn run<K: Seeds>(
     query: Query,
     source: SourceId,
@@ -141,17 +144,18 @@ struct Follower<K> {
     server: Server<K>,
     source: SourceId,
     updates: mpsc::Sender<Update>,
-    /// Whether a member has answered.
+    /// Whether the agent has joined a cluster.
     joined: watch::Receiver<bool>,
     objects: Objects,
-    /// Up to where the objects are known; none before the first list, and where something may have been missed.
+    /// The last known resource version. `None` before the first list and after a change may have
+    /// been missed.
     version: Option<String>,
     resync_at: Instant,
     backoff: Backoff,
     outage: Outage,
 }
 
-/// The failures since the last thing that went well, so that each kind is told once.
+/// Failures since the last success, so that each kind is logged once.
 #[derive(Debug, Default)]
 struct Outage {
     for_the_operator: u32,
@@ -159,7 +163,7 @@ struct Outage {
 }
 
 impl Outage {
-    /// Counts a failure. Returns whether to tell of it.
+    /// Counts a failure and returns whether to warn about it.
     fn is_news(&mut self, failure: &Failure) -> bool {
         let count = if failure.is_for_the_operator() {
             &mut self.for_the_operator
@@ -170,7 +174,7 @@ impl Outage {
         *count == TOLD_AT
     }
 
-    /// Returns whether anybody was told of it.
+    /// Ends the outage and returns whether it was logged.
     fn end(&mut self) -> bool {
         let Self {
             for_the_operator,
@@ -196,12 +200,12 @@ impl<K: Seeds> Follower<K> {
         }
     }
 
-    /// Lists where that is needed, then watches until the watch ends, or rests where the agent has joined.
+    /// Lists if necessary. Then watches until the watch ends, or idles if the agent has joined.
     async fn follow(&mut self) -> Result<(), Failure> {
         let version = match self.version.clone() {
             None => self.list().await?,
             Some(known) if Instant::now() < self.resync_at => known,
-            // Nothing is known to be missing: if it cannot be listed, watching goes on.
+            // No change is known to be missing, so keep watching if the list fails.
             Some(known) => match self.list().await {
                 Ok(listed) => listed,
                 Err(failure) => {
@@ -213,7 +217,7 @@ impl<K: Seeds> Follower<K> {
         };
         let mut joined = self.joined.clone();
         tokio::select! {
-            // First, so that who has joined does not ask for a watch.
+            // Check this first, so that a joined agent never starts a watch.
             biased;
             Ok(_) = joined.wait_for(|joined| *joined) => {}
             ended = self.watch(&version) => return ended,
@@ -222,15 +226,15 @@ impl<K: Seeds> Follower<K> {
         Ok(())
     }
 
-    /// Leaves the server alone until it is time to list everything again, or the agent is alone.
+    /// Idles until the next full list is due or the agent is alone again.
     async fn rest(&mut self) {
-        // What changes meanwhile is not heard of.
+        // Changes in the meantime are missed.
         self.version = None;
         self.backoff.succeeded();
         let _ = timeout_at(self.resync_at, self.joined.wait_for(|joined| !joined)).await;
     }
 
-    /// Reads all pages, then puts them in the place of what was known.
+    /// Reads all pages, then replaces the known objects.
     async fn list(&mut self) -> Result<String, Failure> {
         let mut objects = Objects::default();
         let mut token: Option<String> = None;
@@ -269,7 +273,7 @@ impl<K: Seeds> Follower<K> {
         Ok(version)
     }
 
-    /// Takes changes over until there are no more of this watch.
+    /// Applies changes until the watch ends.
     async fn watch(&mut self, version: &str) -> Result<(), Failure> {
         let lives = WATCH.mul_f64(1.0 + rand::random::<f64>());
         let asked = timeout(ANSWER_MAX, self.server.watch(version, lives))
@@ -288,7 +292,7 @@ impl<K: Seeds> Follower<K> {
             if started.elapsed() >= STEADY {
                 self.backoff.succeeded();
             }
-            // It has ended, or it should have.
+            // The watch has ended or is overdue.
             let Ok(Some(line)) = line else { return Ok(()) };
             let taken = match line {
                 Ok(line) if line.is_empty() => continue,
@@ -301,14 +305,14 @@ impl<K: Seeds> Follower<K> {
                 )),
             };
             if taken.is_err() {
-                // Whatever is wrong with a line, what it should have said is not known.
+                // After any bad line, a change may have been lost.
                 self.version = None;
                 return taken;
             }
         }
     }
 
-    /// Takes one change over.
+    /// Applies one watch event.
     async fn take(&mut self, line: &[u8]) -> Result<(), Failure> {
         let event = serde_json::from_slice::<WatchEvent<K>>(line);
         let (object, seeds) = match event.map_err(|error| Failure::Malformed(error.to_string()))? {
@@ -343,7 +347,7 @@ impl<K: Seeds> Follower<K> {
             seeds: self.objects.seeds(),
             complete: true,
         };
-        // That nobody listens any more ends all of this, elsewhere.
+        // `run` handles a closed channel.
         let _ = self.updates.send(update).await;
     }
 
@@ -353,7 +357,7 @@ impl<K: Seeds> Follower<K> {
         }
     }
 
-    /// Says what is wrong, and drops what may be the reason.
+    /// Logs a failure and drops the client if it may be the cause.
     fn failed(&mut self, failure: &Failure) {
         if self.outage.is_news(failure) {
             tracing::warn!(source = self.source.0, %failure, "seeds cannot be asked for, it is tried again");

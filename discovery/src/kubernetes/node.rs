@@ -1,6 +1,8 @@
-//! The Kubernetes node that the agent runs on: its zone, and the taint that keeps pods away until the agent is ready.
+//! The agent's own Kubernetes node: its zone, and the taint that keeps pods away until the agent is
+//! ready.
 //!
-//! On a node that boots, the agent is there before the way to the API server is. So both are tried until they succeed.
+//! On a booting node, the agent starts before the API server is reachable. Both operations
+//! therefore retry until they succeed.
 
 use std::path::Path;
 
@@ -16,16 +18,18 @@ use super::read::Node;
 use super::{body, connect, send};
 use crate::backoff::Backoff;
 
-/// The label that says the zone, as Kubernetes documents it.
+/// The documented label for a node's zone.
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Refusals after which the operator is told. An API server that has just started refuses everybody for a second.
+/// The number of refusals that triggers a warning. A freshly started API server refuses all
+/// requests for a second.
 const REFUSALS_MAX: u32 = 5;
 
-/// The largest answer that is read: etcd takes no larger object.
+/// Maximum response size. etcd stores no larger object.
 const OBJECT_BYTES_MAX: usize = 2 << 20;
 
-/// The zone of a node; none if it has no such label. `kubeconfig` is as in [`super::Query`].
+/// Returns a node's zone, or `None` if it has no such label. `kubeconfig` is as in
+/// [`super::Query`].
 pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
     const FAILED: &str =
         "the node's zone cannot be read, this agent goes on without one and tries again";
@@ -34,7 +38,7 @@ pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
 
 async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<String>, Failure> {
     let client = connect(kubeconfig).await?;
-    // Labels alone: a node's status has a line for each of its images.
+    // Request only the metadata, since a node's status lists all its images.
     let request = nodes().get_metadata(node, &GetParams::default());
     let object: Node = body(send(&client, request).await?, OBJECT_BYTES_MAX).await?;
     Ok(object
@@ -44,7 +48,7 @@ async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<Strin
         .filter(|zone| !zone.is_empty()))
 }
 
-/// Takes the taints with this key off a node. `kubeconfig` is as in [`super::Query`].
+/// Removes the taints with this key from a node. `kubeconfig` is as in [`super::Query`].
 pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
     const FAILED: &str = "the node's startup taint cannot be taken off, so no pod comes to this node; it is tried again";
     if insist(node, FAILED, || remove_taint(node, key, kubeconfig)).await {
@@ -56,7 +60,7 @@ pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
     }
 }
 
-/// Returns whether there was one.
+/// Returns whether the node had such a taint.
 async fn remove_taint(node: &str, key: &str, kubeconfig: Option<&Path>) -> Result<bool, Failure> {
     let client = connect(kubeconfig).await?;
     let object: Node = body(
@@ -70,7 +74,8 @@ async fn remove_taint(node: &str, key: &str, kubeconfig: Option<&Path>) -> Resul
     if ours.is_empty() {
         return Ok(false);
     }
-    // The list is replaced as a whole. With the version, the server refuses if somebody has changed the node in between.
+    // The patch replaces the whole list. The version makes the server reject it after a concurrent
+    // change.
     let version = object.metadata.resource_version;
     let patch =
         Patch::Merge(json!({"metadata": {"resourceVersion": version}, "spec": {"taints": others}}));
@@ -86,7 +91,7 @@ fn nodes() -> Request {
     Request::new(v1::Node::url_path(&(), None))
 }
 
-/// Tries until it succeeds. The operator is told once if the server goes on refusing.
+/// Retries until `attempt` succeeds. Warns once if the server keeps refusing.
 async fn insist<T, A>(node: &str, failed: &str, attempt: impl Fn() -> A) -> T
 where
     A: Future<Output = Result<T, Failure>>,

@@ -1,19 +1,20 @@
-//! The seeds of a set of objects that come and go one by one. Pure; it does not know what the objects are.
+//! The seeds of a set of objects that change one at a time. This module does no I/O and ignores the
+//! objects' kind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// Addresses kept of all objects together: room for a service of tens of thousands, in some MiB. More are not taken; the
-/// index keeps far fewer of them anyway.
+/// Limit on addresses across all objects. It fits a service of tens of thousands in a few MiB.
+/// Further addresses are dropped, and the index keeps far fewer anyway.
 pub(super) const ADDRESSES_MAX: usize = 65_536;
 
-/// What every object says, by its name. Objects that say nothing take no room.
+/// The seeds of each object, by name. Objects without seeds are not stored.
 #[derive(Debug, Default)]
 pub(super) struct Objects(BTreeMap<String, BTreeSet<SocketAddr>>);
 
 impl Objects {
-    /// Takes what an object says now, in place of what it said before; one that is gone says nothing, and one for which there is no
-    /// room counts as if it was not there. Returns whether it is news.
+    /// Replaces an object's seeds and returns whether they changed. A deleted object has none. An
+    /// object that would exceed the limit is treated as absent.
     pub(super) fn set(&mut self, name: String, seeds: BTreeSet<SocketAddr>) -> bool {
         let before = self.0.remove(&name).unwrap_or_default();
         let news = before != seeds;
@@ -23,7 +24,7 @@ impl Objects {
         news
     }
 
-    /// How many addresses all objects have together; one that two of them have counts twice.
+    /// The total number of addresses, counting duplicates.
     pub(super) fn addresses(&self) -> usize {
         self.0.values().map(BTreeSet::len).sum()
     }
@@ -52,7 +53,7 @@ mod tests {
         assert!(objects.set("a".into(), many));
         objects.set("b".into(), one.clone());
         assert_eq!(objects.addresses(), ADDRESSES_MAX, "no room for the second");
-        // An object that changes is not in its own way.
+        // An object's old addresses do not count against its new ones.
         assert!(objects.set("a".into(), other.clone()) && !objects.set("a".into(), other));
         assert_eq!(objects.addresses(), ADDRESSES_MAX);
         assert!(
@@ -63,7 +64,7 @@ mod tests {
     }
 
     proptest! {
-        /// The seeds are those of the last word of every object that is there.
+        /// The seeds are the union of each object's latest state.
         #[test]
         fn seeds_are_of_last_words(
             events in prop::collection::vec((0..4u8, prop::collection::btree_set(0..9u32, 0..5)), 0..40),

@@ -1,5 +1,5 @@
-//! What is read of the API's objects. Kubernetes' own types know every field, and reading them all would take a third of this crate's
-//! time at the compiler.
+//! Minimal types for the API objects. Deserializing Kubernetes' own complete types would take a
+//! third of this crate's compile time.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use kube::Resource;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// An object that is watched.
+/// An object that can be watched.
 pub(super) trait Object: DeserializeOwned + Clone + Send + Sync + 'static {
-    /// Kubernetes' own type, which knows where the objects are.
+    /// Kubernetes' own type, which provides the resource path.
     type Kind: Resource<DynamicType = ()>;
 
     fn metadata(&self) -> &Metadata;
 }
 
-/// What all objects have.
+/// The metadata common to all objects.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Metadata {
@@ -55,7 +55,7 @@ pub(super) struct Conditions {
     pub(super) terminating: Option<bool>,
 }
 
-/// A machine of the cluster.
+/// A cluster node.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Node {
@@ -66,7 +66,7 @@ pub(super) struct Node {
 
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct NodeSpec {
-    /// As they came, since they are written back.
+    /// Kept as raw JSON, since they are written back.
     pub(super) taints: Option<Vec<serde_json::Value>>,
 }
 

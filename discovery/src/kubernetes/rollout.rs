@@ -1,4 +1,4 @@
-//! A DaemonSet that does something once on each node, and goes when it has reached all of them.
+//! A DaemonSet that runs once on each node and is deleted when it has reached all of them.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use super::follow::{ANSWER_MAX, Failure};
 use super::read::{DaemonSet, DaemonSetStatus};
 use super::{body, connect, send};
 
-/// The largest answer that is read: etcd takes no larger object.
+/// Maximum response size. etcd stores no larger object.
 const OBJECT_BYTES_MAX: usize = 2 << 20;
 
-/// How often is asked.
+/// The polling interval.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits until a DaemonSet of the pod's own namespace is ready on all its nodes, and deletes it.
+/// Waits until a DaemonSet in the pod's namespace is ready on all its nodes, then deletes it.
 pub async fn finish(name: &str) {
     loop {
         match timeout(ANSWER_MAX, delete_if_complete(name))
@@ -53,7 +53,7 @@ async fn delete_if_complete(name: &str) -> Result<bool, Failure> {
     Ok(complete)
 }
 
-/// What the status says counts once the controller has seen the present specification.
+/// The status counts only once the controller has observed the current generation.
 fn is_complete(set: &DaemonSet) -> bool {
     let is_current =
         |status: &&DaemonSetStatus| status.observed_generation >= set.metadata.generation;

@@ -1,4 +1,4 @@
-//! Neighbours come and go, and tell what they hold.
+//! Tracks neighbours and the pieces that they offer.
 
 use std::time::Instant;
 
@@ -9,13 +9,13 @@ use super::{Action, Task};
 use crate::times;
 
 impl Task {
-    /// A neighbour is connected and holds `has`; also if it was not asked for, since either side may begin.
+    /// Handles a new session with a neighbour that holds `has`. Either side may have opened it.
     pub(crate) fn handle_neighbour_up(&mut self, peer: NodeId, has: Bitmap, now: Instant) {
         if has.pieces() != self.geometry.pieces() {
             return;
         }
-        // Where both sides begin a session at the same moment there are two: what the first has told since the second
-        // one's offer was written down still holds.
+        // A simultaneous open creates two sessions. Keep the first one's updates, which may be
+        // newer than the second one's offer.
         if self
             .neighbours
             .get(&peer)
@@ -32,7 +32,7 @@ impl Task {
         self.advance(now);
     }
 
-    /// A neighbour has more pieces.
+    /// Handles a neighbour's announcement of new pieces.
     pub fn handle_have(&mut self, peer: NodeId, pieces: &[PieceRange], now: Instant) {
         let existing: Vec<PieceRange> = pieces
             .iter()
@@ -43,8 +43,8 @@ impl Task {
             peer,
             existing.into_iter().flat_map(PieceRange::iter).take(total),
         );
-        // By far the most common event: all that can follow is that this neighbour is asked, or that what was fetched counts as
-        // passed on.
+        // This is by far the most common event, so avoid a full pass. It can only trigger a request
+        // to this neighbour or mark a fetched piece as passed on.
         if self.origin.waits_to_pass_on() {
             self.advance(now);
         } else {
@@ -52,7 +52,8 @@ impl Task {
         }
     }
 
-    /// The session with a neighbour ended, or could not be begun. `serving` tells that it still gives what it offered.
+    /// Handles a session that ended or failed to open. `serving` means that the peer still serves
+    /// the pieces it offered.
     pub(crate) fn handle_neighbour_gone(&mut self, peer: NodeId, serving: bool, now: Instant) {
         if !serving {
             self.forget_offers(peer);
@@ -63,7 +64,7 @@ impl Task {
         self.advance(now);
     }
 
-    /// A peer could not even be connected to: it is avoided for a while, and the home is told.
+    /// Handles a failed connection attempt. The peer is backed off and reported to the home.
     pub fn handle_unreachable(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
@@ -73,8 +74,8 @@ impl Task {
         self.advance(now);
     }
 
-    /// A peer that was named as a source, or a neighbour, does not know the task: the home is told, so that it names
-    /// somebody else or gives a lease.
+    /// Handles a source or neighbour that does not know the task. It is reported to the home, which
+    /// then picks another source or grants a lease.
     pub(crate) fn handle_without_task(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
@@ -95,8 +96,8 @@ impl Task {
         }
     }
 
-    /// The home's word counts as an offer: if news of a piece was lost between neighbours it is asked for all the same,
-    /// and if the member does not have it, the home hears of that. Otherwise it would be named for ever.
+    /// Treats the home's sources as offers. A piece is thus requested even if its announcement was
+    /// lost. If the peer lacks it, the home is notified and stops listing that peer.
     pub(super) fn meet_sources(&mut self, sources: &[PieceSource], now: Instant) {
         for source in sources {
             self.meet(&[source.node], now);
@@ -109,7 +110,8 @@ impl Task {
         }
     }
 
-    /// Makes sure that `peer` is among the neighbours; at the bound one of no use goes. False if none can.
+    /// Adds `peer` to the neighbours, evicting an expendable one at the limit. Returns false if
+    /// none can be evicted.
     fn know(&mut self, peer: NodeId, now: Instant) -> bool {
         if !self.neighbours.contains_key(&peer) {
             if self.neighbours.len() >= neighbour::NEIGHBOURS_MAX {

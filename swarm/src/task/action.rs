@@ -1,4 +1,4 @@
-//! What a downloader asks its shell to do.
+//! The actions that a downloader asks its caller to perform.
 
 use darter_tracker::{
     ClientErrorRequest, NodeId, PieceIndex, PieceRange, PullPieceRequest, RegisterRequest,
@@ -6,97 +6,98 @@ use darter_tracker::{
 };
 use std::time::Duration;
 
-/// Names a client's response that is being streamed.
+/// Identifies a response that is being streamed to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReaderId(pub u64);
 
-/// Names one ranged response from the registry.
+/// Identifies one ranged response from the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u64);
 
-/// One thing to do. The answer comes back as an event; none is needed where none is named.
+/// An action for the caller. Each variant names the methods that take its result, if it has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Call Register; answer with `handle_registered` or `handle_home_failed`.
+    /// Call Register, then `handle_registered` or `handle_home_failed`.
     Register {
-        /// Whom to ask.
+        /// The home to call.
         home: NodeId,
-        /// What to ask.
+        /// The request.
         request: RegisterRequest,
     },
-    /// Call PullPiece; answer with `handle_pulled` or `handle_home_failed`.
+    /// Call PullPiece, then `handle_pulled` or `handle_home_failed`.
     Pull {
-        /// Whom to ask.
+        /// The home to call.
         home: NodeId,
-        /// What to ask.
+        /// The request.
         request: PullPieceRequest,
     },
-    /// Call ReportPiece; answer with `handle_reported`, naming the request's lease, or `handle_home_failed`.
+    /// Call ReportPiece, then `handle_reported` with the request's lease, or `handle_home_failed`.
     Report {
-        /// Whom to tell.
+        /// The home to call.
         home: NodeId,
-        /// What to tell.
+        /// The request.
         request: ReportPieceRequest,
     },
-    /// Call ReportError; no answer.
+    /// Call ReportError.
     Blame {
-        /// Whom to tell.
+        /// The home to call.
         home: NodeId,
-        /// What to tell.
+        /// The request.
         request: ClientErrorRequest,
     },
-    /// Begin a session; answer with `handle_neighbour_up` or `handle_unreachable`.
+    /// Open a session, then call `handle_neighbour_up` or `handle_unreachable`.
     Connect {
-        /// With whom.
+        /// The peer.
         peer: NodeId,
     },
-    /// Ask a peer for a turn; answer with `handle_turn`, which says which piece to take, or `handle_turn_failed`.
+    /// Request a turn, then call `handle_turn`, which returns the piece to take, or
+    /// `handle_turn_failed`.
     Ask {
-        /// Whom.
+        /// The peer.
         peer: NodeId,
     },
-    /// No turn is wanted from that peer any more; no answer.
+    /// Withdraw the request for a turn.
     Decline {
-        /// Who was asked.
+        /// The peer.
         peer: NodeId,
     },
-    /// The piece is not wanted from that peer any more; no answer.
+    /// Cancel the request for a piece.
     Cancel {
-        /// Who was asked.
+        /// The peer.
         peer: NodeId,
-        /// For what.
+        /// The piece.
         piece: PieceIndex,
     },
-    /// Tell neighbours that these pieces are held; no answer.
+    /// Announce new pieces to neighbours.
     Have {
-        /// Whom.
+        /// The recipients.
         peers: Vec<NodeId>,
-        /// Which.
+        /// The new pieces.
         pieces: Vec<PieceRange>,
     },
-    /// Open a ranged response for these pieces and read none of it before [`Action::ReadOn`]. Each piece is answered
-    /// with `handle_origin_piece`, trouble with `handle_origin_failed`.
+    /// Send a ranged request, but read nothing before [`Action::ReadOn`]. Call
+    /// `handle_origin_piece` for each piece, or `handle_origin_failed`.
     Fetch {
-        /// Names the response.
+        /// Identifies the response.
         run: RunId,
-        /// What to ask for.
+        /// The pieces to request.
         pieces: PieceRange,
     },
-    /// Read one piece more of a response.
+    /// Read one more piece of a response.
     ReadOn {
-        /// Which response.
+        /// The response.
         run: RunId,
     },
-    /// Drop a response; no answer.
+    /// Drop a response.
     Stop {
-        /// Which response.
+        /// The response.
         run: RunId,
     },
-    /// Count that the registry is asked in the swarm's place; no answer.
+    /// Count a fallback to the registry.
     CountFallback(Fallback),
 }
 
-/// Why the registry is asked in the swarm's place.
+/// The reason for falling back to the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
     /// The home does not answer.
@@ -108,12 +109,13 @@ pub enum Fallback {
 /// Why a ranged response ended early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OriginFailure {
-    /// The registry refuses these credentials. It is not asked with them again.
+    /// The registry rejected these credentials. They are not used again.
     Refused,
-    /// The registry asked to be left alone for a while.
+    /// The registry asked for a backoff.
     Busy(Duration),
-    /// The registry takes no notice of ranges: it gives the blob only as a whole, in one response.
+    /// The registry ignores ranges and serves the blob only whole.
     WholeOnly,
-    /// Anything that may pass: broken off, unreachable, a reply that did not fit.
+    /// A possibly temporary failure: an aborted response, an unreachable registry or a mismatched
+    /// reply.
     Transient,
 }

@@ -1,19 +1,19 @@
-//! When the owner of a task is to wake up, and whether it did so in time.
+//! Schedules a task's wake-ups and detects late ones.
 
 use std::time::{Duration, Instant};
 
 use crate::liveness::Awake;
 
-/// The shortest sleep, so that no mistake in a deadline becomes a busy loop.
+/// The minimum sleep, so that a wrong deadline cannot cause a busy loop.
 const SLEEP_MIN: Duration = Duration::from_millis(1);
 
 /// The next deadline of a task.
 #[derive(Debug)]
 pub(super) struct Alarm {
     awake: Awake,
-    /// When everything was last looked at.
+    /// The time of the last full pass.
     looked: Instant,
-    /// The next deadline, as far as it was worked out since something last changed.
+    /// The cached deadline, or `None` if it must be recomputed.
     deadline: Option<Instant>,
 }
 
@@ -26,18 +26,18 @@ impl Alarm {
         }
     }
 
-    /// Everything is looked at now.
+    /// Records a full pass over the task's state.
     pub(super) fn look(&mut self, now: Instant) {
         self.awake.wake(now);
         (self.looked, self.deadline) = (now, None);
     }
 
-    /// The deadline has to be worked out anew.
+    /// Invalidates the cached deadline.
     pub(super) fn reset(&mut self) {
         self.deadline = None;
     }
 
-    /// Something is to be looked at by `at`.
+    /// Moves the deadline forward to `at` if it is later.
     pub(super) fn sooner(&mut self, at: Instant) {
         self.deadline = self.deadline.map(|deadline| deadline.min(at));
     }
@@ -46,16 +46,17 @@ impl Alarm {
         self.deadline
     }
 
-    /// Sets the deadline; returns when to wake up.
+    /// Sets the deadline and returns the wake-up time.
     pub(super) fn set(&mut self, deadline: Instant) -> Instant {
         self.deadline = Some(deadline);
-        // Not from now on: asked again and again a deadline that has passed would never come.
+        // Measure from the last pass, not from now. Otherwise repeated polls would postpone an
+        // expired deadline forever.
         let wake = deadline.max(self.looked + SLEEP_MIN);
         self.awake.sleep(wake);
         wake
     }
 
-    /// Until when the silence of others is not judged, as this node was late itself.
+    /// The end of the grace period after a late wake-up, during which silence is not judged.
     pub(super) fn grace(&self, now: Instant) -> Option<Instant> {
         self.awake.grace(now)
     }

@@ -1,7 +1,10 @@
-//! How many runs one task reads from its registry at a time: as many as raise the rate.
+//! Adapts the number of concurrent registry runs of a task, adding runs as long as throughput
+//! rises.
 //!
-//! Object stores and CDNs limit each connection, most links and processors do not care how many there are. Which it is shows when
-//! more are opened. Only for who is alone with a task, or nearly: of many members some fetch at the same time anyway.
+//! Object stores and CDNs throttle each connection, while most link and CPU limits are independent
+//! of the number of connections. Opening more runs reveals which limit applies. Only a member that
+//! is alone or nearly alone with a task does this, since a larger swarm already has several
+//! fetchers.
 
 use std::time::Instant;
 
@@ -13,19 +16,19 @@ use crate::tuning::SAMPLES;
 
 const _: () = assert!(
     RUNS_ALONE < RegisterRequest::RUNS_MAX,
-    "a new home hears of all of them"
+    "a Register must be able to list all runs"
 );
 
-/// Twice as many runs have paid off if they bring so many times as much.
+/// The throughput gain that justifies doubling the runs.
 const PAYS: f64 = 1.25;
 
-/// How many there may be, and what is known of that.
+/// The current limit and its measurements.
 #[derive(Debug)]
 pub(super) struct Concurrency {
     runs: usize,
-    /// The rate that half as many have brought, in bytes per second.
+    /// The throughput with half as many runs, in bytes per second.
     half: f64,
-    /// Since when there are so many, and what has come since.
+    /// The start of the current measurement, and the bytes and pieces since then.
     window: Option<(Instant, u64, usize)>,
     again: Option<Instant>,
 }
@@ -42,19 +45,20 @@ impl Default for Concurrency {
 }
 
 impl Concurrency {
-    /// Runs that there may be.
+    /// The number of runs allowed.
     pub(super) fn runs(&self) -> usize {
         self.runs
     }
 
-    /// A piece of so many bytes has come while `open` runs had more to bring. Tells whether there may be more runs now.
+    /// Records a piece of `bytes` that arrived while `open` runs were unfinished. Returns whether
+    /// the limit was raised.
     pub(super) fn came(&mut self, bytes: u32, open: usize, now: Instant) -> bool {
         if self.again.is_some_and(|at| now < at) {
             return false;
         }
         self.again = None;
         let Some((since, sum, pieces)) = &mut self.window else {
-            // The first pieces of a run have waited for its connection.
+            // The first pieces of a run include the connection setup time.
             self.window = (open >= self.runs).then_some((now, 0, 0));
             return false;
         };
@@ -82,14 +86,15 @@ impl Concurrency {
 mod tests {
     #![allow(
         clippy::disallowed_methods,
-        reason = "a test needs some instant to start at"
+        reason = "tests need a starting instant"
     )]
 
     use std::time::Duration;
 
     use super::*;
 
-    /// What there may be after each second where a connection gives `each` bytes per second and all together `all`.
+    /// Returns the limit after each second, given `each` bytes per second per connection and `all`
+    /// in total.
     fn after_seconds(each: u64, all: u64) -> Vec<usize> {
         const PIECE: u32 = 1 << 20;
         let (mut concurrency, begin) = (Concurrency::default(), Instant::now());

@@ -1,8 +1,8 @@
-//! When a waiting reader gets its piece from the registry.
+//! Decides when a waiting reader's piece is fetched from the registry.
 //!
-//! Everything that waits on a peer has a budget; when it is spent, the registry serves the piece that the reader needs
-//! next, as an urgent lease from the home or, if no home answers, on this node's own decision. Waiting for a lease that
-//! makes progress is no stall: the home says so by answering Wait.
+//! Every wait for a peer has a budget. Once that is spent, the reader's next piece comes from the
+//! registry: under an urgent lease, or without a lease if no home responds. Waiting for a lease
+//! that is making progress is not a stall. The home signals that case with Wait.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,22 +13,22 @@ use super::{Action, Fallback, Task, Waiting};
 use crate::times;
 use crate::tuning::{PIECES_BEFORE, Tuning};
 
-/// The pieces that readers wait for though somebody offers them.
+/// Pieces that readers are still waiting for although a peer offers them.
 #[derive(Debug, Default)]
 pub(super) struct Stranded {
-    /// Since when.
+    /// When each wait started.
     since: BTreeMap<PieceIndex, Instant>,
-    /// How long a piece takes that is on its way, if that is known yet.
+    /// The average transfer time of a piece, if known.
     piece_time: Option<Duration>,
 }
 
 impl Stranded {
-    /// A piece has come that was on its way for so long.
+    /// Records the transfer time of a piece.
     pub(super) fn came(&mut self, took: Duration) {
         self.piece_time = Some(self.piece_time.map_or(took, |usual| (usual * 7 + took) / 8));
     }
 
-    /// How long a reader waits for such a piece.
+    /// The longest that a reader waits for such a piece.
     fn longest(&self, tuning: &Tuning) -> Duration {
         let queue = self
             .piece_time
@@ -36,7 +36,7 @@ impl Stranded {
         queue.max(tuning.withheld)
     }
 
-    /// Those that are waited for now; returns the ones that have been for too long, whose time begins again.
+    /// Updates the awaited pieces. Returns the overdue ones and restarts their timers.
     fn look(
         &mut self,
         awaited: impl Iterator<Item = PieceIndex>,
@@ -58,7 +58,7 @@ impl Stranded {
         overdue.map(begin_again).collect()
     }
 
-    /// When the first of them has been waited for too long.
+    /// When the first piece becomes overdue.
     pub(super) fn deadline(&self, tuning: &Tuning) -> Option<Instant> {
         self.since
             .values()
@@ -67,24 +67,24 @@ impl Stranded {
     }
 }
 
-/// What is done for a reader now.
+/// The action that a waiting reader needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// It has the piece, or somebody is about to deliver it.
+    /// The piece is held or about to arrive.
     Nothing,
-    /// Nobody delivers, but a home answers: ask it for an urgent lease.
+    /// No peer is delivering, but a home responds. Request an urgent lease.
     Urgent,
-    /// Nobody delivers and no home answers: go to the registry.
+    /// No peer is delivering and no home responds. Fetch from the registry.
     Alone,
 }
 
-/// When a reader that waits since `since` may need something else.
+/// When a reader that has been waiting since `since` may need a fallback.
 pub(super) fn deadline(since: Instant, now: Instant) -> Option<Instant> {
     Some(since + times::SILENCE).filter(|at| *at > now)
 }
 
 impl Task {
-    /// What a reader needs that it does not get.
+    /// Decides which fallback a waiting reader needs.
     fn need(&self, waiting: &Waiting, now: Instant) -> Need {
         let piece = waiting.piece;
         let patient = now.saturating_duration_since(waiting.since) < times::SILENCE;
@@ -102,7 +102,8 @@ impl Task {
         }
     }
 
-    /// The piece to ask the home for as urgent: not one that a peer can give whom it has just named.
+    /// Returns the piece to request as urgent. Skips pieces for which the home has just listed a
+    /// usable peer.
     pub(super) fn urgent(&self, now: Instant) -> Option<PieceIndex> {
         let urgent = |waiting: &&Waiting| {
             self.need(waiting, now) == Need::Urgent
@@ -118,14 +119,14 @@ impl Task {
             .map(|waiting| waiting.piece)
     }
 
-    /// Whether somebody offers `piece` who has not failed.
+    /// Whether a peer that is not backed off offers `piece`.
     fn offered(&self, piece: PieceIndex, now: Instant) -> bool {
         self.neighbours
             .values()
             .any(|neighbour| neighbour.has(piece) && !neighbour.paused(now))
     }
 
-    /// What is waited for and not held, once however many readers do, as long as the first of them.
+    /// Returns each missing piece that readers are waiting for once, with its longest wait.
     fn waiting(&self) -> Vec<Waiting> {
         let mut first: BTreeMap<PieceIndex, Instant> = BTreeMap::new();
         for waiting in self
@@ -143,7 +144,7 @@ impl Task {
             .collect()
     }
 
-    /// Does what readers need at once.
+    /// Starts the fallbacks that readers need.
     pub(super) fn drive_fallback(&mut self, now: Instant) {
         if self.link.homeless() {
             return self.fetch_all(now);
@@ -157,7 +158,8 @@ impl Task {
         }
     }
 
-    /// Complains where a reader has waited too long for what is offered. Whoever is named after that has as long.
+    /// Complains about offered pieces that a reader has waited too long for. The next source gets
+    /// the same time again.
     fn give_up_the_idle(&mut self, now: Instant) {
         if !self.may_judge(now) {
             return;
@@ -173,7 +175,8 @@ impl Task {
         }
     }
 
-    /// Gives up those who keep a reader waiting for `piece`: what they offer counts again when the home names them.
+    /// Drops the peers that keep a reader waiting for `piece`. Their offers count again once the
+    /// home lists them.
     fn complain(&mut self, piece: PieceIndex, now: Instant) {
         for peer in self.idle(piece, now) {
             let Some(neighbour) = self.neighbours.get_mut(&peer) else {
@@ -196,7 +199,8 @@ impl Task {
             }
             let offered = self.forget_offers(peer);
             if self.link.registered_home() == Some(peer) {
-                // A home does not avoid itself: what it does not give is off its list, and lent.
+                // A home never shuns itself. Report the pieces as missing, so that it delists and
+                // leases them.
                 let missing = offered
                     .into_iter()
                     .filter(|piece| !self.pieces.held().contains(*piece));
@@ -215,8 +219,9 @@ impl Task {
         }
     }
 
-    /// The peers that have owed `piece` for at least half of the time that a reader waits; if it was asked of nobody, those that have
-    /// owed a turn for as long. Whoever has had the piece for a moment only is not to blame. If there are none, all that offer it.
+    /// Returns the peers to blame for `piece`: those that have owed it for at least half the
+    /// reader's timeout, or a turn if the piece was never requested. This spares peers that have
+    /// only just received it. If none qualifies, returns all peers that offer it.
     fn idle(&self, piece: PieceIndex, now: Instant) -> Vec<NodeId> {
         let before = now.checked_sub(self.stranded.longest(&self.tuning) / 2);
         let asked = self
@@ -242,8 +247,9 @@ impl Task {
         if idle.is_empty() { offering } else { idle }
     }
 
-    /// Fetches `piece` without a lease, while no home answers. Each further one costs the reader its wait: a home that freezes must not
-    /// make every member fetch everything. It does not last, since a node that reaches no other home is its own.
+    /// Fetches `piece` without a lease while no home responds. Each further piece requires another
+    /// wait, so that a frozen home does not make every member fetch everything. This state is
+    /// brief, since a node that reaches no other home becomes its own.
     fn go_alone(&mut self, piece: PieceIndex, now: Instant) {
         if !self.origin.may_ask(now) || self.origin.whole_only() {
             return;
@@ -265,7 +271,8 @@ impl Task {
         self.actions.extend(actions);
     }
 
-    /// Without any home, what is missing is fetched run by run, from where a reader waits or from the first gap on.
+    /// Fetches the missing pieces run by run when there is no home, starting at a reader's piece or
+    /// the first gap.
     fn fetch_all(&mut self, now: Instant) {
         if !self.origin.idle() || !self.origin.may_ask(now) {
             return;

@@ -1,8 +1,9 @@
-//! Keeps in touch with the home of a task: registers, asks for work, reports, and moves on when it is silent.
+//! The downloader's link to its home: registration, requests for work, reports and failover.
 //!
-//! The first home in rank that answers is the present one. When nothing comes from it any more, the next is asked; those of
-//! higher rank are asked again now and then, and the first of them that answers is the present one again. What this node is
-//! fetching goes along ([`RegisterRequest::runs`]), so that nobody fetches it a second time.
+//! The current home is the highest-ranked one that responds. When it falls silent, the task moves
+//! to the next. Higher-ranked homes are retried periodically, and the first to respond becomes
+//! current again. Runs in progress move along ([`RegisterRequest::runs`]), so they are not fetched
+//! twice.
 
 mod calls;
 
@@ -20,33 +21,33 @@ use crate::backoff::backoff;
 use crate::patience::Patience;
 use crate::times;
 
-/// The relation to the homes.
+/// The state of the calls to the homes.
 #[derive(Debug)]
 pub(super) struct Link {
     order: Vec<NodeId>,
-    /// Position in `order` of the present home.
+    /// The index of the current home in `order`.
     at: usize,
     registered: bool,
     /// Whether any home has ever answered a Register.
     moved: bool,
-    /// How Register stands with each home that was asked.
+    /// The Register state of each home that was tried.
     asked: BTreeMap<NodeId, Asked>,
     pub(super) pulls: Pulls,
     reports: Reports,
-    /// When something last came from the present home, if that was noticed.
+    /// The current home's last observed sign of life.
     heard: Option<Instant>,
-    /// Since when no home has answered; `None` while the present one does.
+    /// Since when no home has responded. `None` while the current one does.
     silent_since: Option<Instant>,
 }
 
-/// How Register stands with a home.
+/// The Register state of one home.
 #[derive(Clone, Copy, Debug, Default)]
 struct Asked {
-    /// When it was asked, if it owes the answer.
+    /// When the pending Register was sent.
     sent: Option<Instant>,
-    /// Not to be asked before.
+    /// The earliest time for a retry.
     again: Option<Instant>,
-    /// How often in a row it was left or has failed.
+    /// Consecutive failures and failovers.
     failures: u32,
 }
 
@@ -81,7 +82,7 @@ impl Link {
         self.order.get(self.at).copied()
     }
 
-    /// Whether there is nobody to ask.
+    /// Whether there is no home to call.
     pub(super) fn homeless(&self) -> bool {
         self.order.is_empty()
     }
@@ -100,8 +101,8 @@ impl Link {
         }
     }
 
-    /// Notes an answer to Register; tells whether the one who gave it is the present home now. `began_since` tells whether this node has
-    /// begun to fetch something since the question.
+    /// Handles a Register response and returns whether its sender is now the current home.
+    /// `began_since` returns whether a run has started since the request.
     pub(super) fn registered(
         &mut self,
         home: NodeId,
@@ -116,17 +117,18 @@ impl Link {
             .asked
             .insert(home, Asked::default())
             .and_then(|asked| asked.sent);
-        // One of lower rank, from the time before the present one answered.
+        // A late response from a home that ranks below the current one.
         if at > self.at {
             return false;
         }
-        // One that stood still and does not know of what is being fetched, which would stop. It is asked again.
+        // The home stalled and does not know the newer runs, so switching would stop them. Register
+        // again.
         if at < self.at && sent.is_some_and(began_since) {
             return false;
         }
         if at < self.at {
             (self.at, self.heard, self.pulls.sent, self.reports.sent) = (at, None, None, None);
-            // It was asked a while ago, and knows what was there at that time.
+            // The request is old, so the home's copy of the bitmap is stale.
             self.reports.pieces = have.iter().collect();
             self.reports.due = true;
         }
@@ -153,7 +155,7 @@ impl Link {
             self.silent_since = None;
             return true;
         }
-        // One that was left is alive after all.
+        // A former home is alive after all.
         if let Some(asked) = self.asked.get_mut(&home) {
             asked.again = Some(now);
         }
@@ -165,7 +167,7 @@ impl Link {
         asked.sent = None;
         let present = self.order.get(self.at) == Some(&home);
         match error {
-            // A restarted home: say again what is wanted and held.
+            // The home has restarted. Register again.
             TrackerError::NotRegistered { .. } if present => {
                 self.register_again();
             }
@@ -181,7 +183,7 @@ impl Link {
         }
     }
 
-    /// Says again to the present home what is wanted and held.
+    /// Schedules a new registration with the current home.
     pub(super) fn register_again(&mut self) {
         if let Some(home) = self.home() {
             self.asked.insert(home, Asked::default());
@@ -198,12 +200,13 @@ impl Link {
         self.reports.pieces.push(piece);
     }
 
-    /// The home, if it owes an answer.
+    /// The current home, if a response is pending.
     pub(super) fn debtor(&self) -> Option<NodeId> {
         self.home().filter(|_| self.owed_since().is_some())
     }
 
-    /// Notes that something has come from `node`; returns since when it had been silent, if it is the home and owed an answer.
+    /// Records a sign of life from `node`. If it is the home and a response is pending, returns the
+    /// start of its silence.
     pub(super) fn heard(&mut self, node: NodeId, now: Instant) -> Option<Instant> {
         if self.home() != Some(node) {
             return None;
@@ -213,15 +216,15 @@ impl Link {
         silent_since
     }
 
-    /// Since when nothing has come from the present home, if it owes an answer.
+    /// The start of the current home's silence, if a response is pending.
     fn silent_since(&self) -> Option<Instant> {
         self.owed_since()
             .map(|owed| self.heard.map_or(owed, |heard| heard.max(owed)))
     }
 
-    /// When the first call was made that the present home has not answered.
+    /// When the oldest unanswered call to the current home was sent.
     fn owed_since(&self) -> Option<Instant> {
-        // Once registered, a Register that is still on its way is not waited for.
+        // Once registered, ignore a Register that is still pending.
         let register = self
             .present()
             .and_then(|asked| asked.sent)
@@ -236,7 +239,8 @@ impl Link {
         self.asked.get(self.order.get(self.at)?)
     }
 
-    /// Since when nothing has come from the present home, which owes an answer. Its life counts for [`times::TIMEOUT`].
+    /// The start of the wait for a pending response. Signs of life restart it for at most
+    /// [`times::TIMEOUT`].
     fn waiting_since(&self) -> Option<Instant> {
         let owed = self.owed_since()?;
         Some(
@@ -245,13 +249,13 @@ impl Link {
         )
     }
 
-    /// When the present home is to be left, unless something comes from it. Leaving is cheap: the running leases are carried along, and
-    /// the first answer undoes it.
+    /// When to fail over unless the home shows a sign of life. Failover is cheap: runs move along,
+    /// and the first response reverts it.
     fn leave_at(&self, patience: &Patience) -> Option<Instant> {
         Some(self.waiting_since()? + patience.with(self.home()?, times::SILENCE))
     }
 
-    /// Since when no home has answered.
+    /// Since when no home has responded.
     fn without_since(&self) -> Option<Instant> {
         [self.silent_since, self.waiting_since()]
             .into_iter()
@@ -259,7 +263,8 @@ impl Link {
             .min()
     }
 
-    /// Whether a reader has waited for a home long enough: it is served from the registry then, piece by piece.
+    /// Whether readers have waited long enough for a home. They are then served from the registry,
+    /// piece by piece.
     pub(super) fn silent(&self, patience: &Patience, now: Instant) -> bool {
         self.homeless() || self.silent_at(patience).is_some_and(|at| now >= at)
     }
@@ -271,7 +276,7 @@ impl Link {
         Some(self.without_since()? + silence)
     }
 
-    /// Leaves the present home for the one at `at` in rank, or the first.
+    /// Fails over to the home at index `at`, or to the first if that is past the end.
     fn turn_to(&mut self, at: usize, now: Instant) {
         self.silent_since = self.without_since().or(Some(now));
         if let Some(left) = self.order.get(self.at) {
@@ -286,7 +291,8 @@ impl Link {
         self.pulls.forget_answers();
     }
 
-    /// The homes to register with now: the present one, and those of higher rank that were left.
+    /// Returns the homes to register with now: the current one and any higher-ranked ones that are
+    /// due a retry.
     fn homes_to_ask(&mut self, now: Instant) -> Vec<NodeId> {
         let registered = self.registered;
         let present = self.at;
@@ -328,15 +334,17 @@ impl Link {
 }
 
 impl Task {
-    /// The members to ask have changed. The present home is kept while it is among them; those before it are asked whether
-    /// they are a home, and the first that answers is the present one then. From none on, everything comes from the registry.
+    /// Replaces the list of homes. The current home is kept if it is still listed. Higher-ranked
+    /// ones are tried, and the first to respond takes over. With an empty list, everything is
+    /// fetched from the registry.
     pub(crate) fn handle_homes(&mut self, homes: Vec<NodeId>, now: Instant) {
         self.link.set_order(homes, now);
         self.advance(now);
     }
 
-    /// Members have come or gone, and `homes` are those to ask now. A pull keeps the home that has it on its list while that is a
-    /// member, unless it is the last of `homes`: a node that is not in rank is its own last resort.
+    /// Handles a membership change. A pull keeps the home it is registered with as long as that is
+    /// a member. The exception is the last of `homes`, since an unranked node is only its own last
+    /// resort.
     pub(crate) fn handle_members(
         &mut self,
         mut homes: Vec<NodeId>,
@@ -354,7 +362,7 @@ impl Task {
         self.handle_homes(homes, now);
     }
 
-    /// Makes the calls that are due.
+    /// Sends the calls that are due.
     pub(super) fn drive_link(&mut self, now: Instant) {
         if self.may_judge(now)
             && self
@@ -363,7 +371,7 @@ impl Task {
                 .is_some_and(|at| now >= at)
         {
             if let Some((home, last)) = self.link.home().zip(self.link.silent_since()) {
-                tracing::debug!(task = %self.id, %home, silent = ?now.saturating_duration_since(last), "the home is left");
+                tracing::debug!(task = %self.id, %home, silent = ?now.saturating_duration_since(last), "leaving a silent home");
                 self.patience.give_up(home, last, now);
             }
             self.link.turn_to(self.link.at + 1, now);
@@ -377,7 +385,7 @@ impl Task {
                 runs: self.runs_to_tell(),
             };
             if self.link.home() == Some(home) {
-                // The whole bitmap goes with it.
+                // The request carries the whole bitmap.
                 self.link.reports.pieces.clear();
             }
             self.actions.push_back(Action::Register { home, request });
@@ -416,13 +424,13 @@ impl Task {
         self.actions.push_back(Action::Report { home, request });
     }
 
-    /// Runs that this task has of the registry, and one if it has asked for it.
+    /// The number of this task's open runs, plus one if it has requested a lease.
     #[must_use]
     pub fn fetching(&self) -> usize {
         self.origin.open() + usize::from(self.link.pulls.sent.is_some() && self.link.pulls.may_lend)
     }
 
-    /// Tells what [`Self::fetching`] says of this node's other tasks together.
+    /// Sets the sum of [`Self::fetching`] over this node's other tasks.
     pub fn handle_fetching_elsewhere(&mut self, runs: usize, now: Instant) {
         self.origin.fetching_elsewhere = runs;
         if self.link.pulls.held_back && self.may_fetch_more() {
@@ -436,7 +444,7 @@ impl Task {
             < self.tuning.runs_per_node.max(self.origin.concurrency())
     }
 
-    /// Whether a reader has waited a while for something that nobody offers.
+    /// Whether a reader has been waiting for a piece that no neighbour offers.
     fn reader_lacks(&self, unoffered: &Bitmap, now: Instant) -> bool {
         let waits = |waiting: &Waiting| {
             now >= waiting.since + self.tuning.reader_patience && unoffered.contains(waiting.piece)
@@ -448,7 +456,7 @@ impl Task {
         if self.link.pulls.sent.is_some() || self.is_complete() {
             return;
         }
-        // What a reader needs at once does not wait for the next turn to ask.
+        // An urgent piece does not wait for the next scheduled request.
         let urgent = self.urgent(now);
         let due = if urgent.is_some() {
             self.link.pulls.last + times::PULSE
@@ -467,9 +475,10 @@ impl Task {
         {
             unoffered.remove_all(neighbour.offered());
         }
-        // While neighbours give something they will give the rest: whoever is sent to others only stands in more lines.
+        // Neighbours that offer some pieces will offer the rest later. More sources would only mean
+        // more queues to wait in.
         let fed = unoffered.count() < wanted.count();
-        // Where parts are wanted a reader waits for all of them.
+        // In a partial read, a reader is waiting for every wanted piece.
         let parts = self.wants_parts();
         let needed = parts || self.reader_lacks(&unoffered, now);
         self.link.pulls.held_back = !needed && !self.may_fetch_more();
@@ -499,7 +508,8 @@ impl Task {
         } else {
             PieceRange::gather(unoffered.iter())
         };
-        // What at most one neighbour offers, and does not give, is as good as lacking: the home knows whether others have it.
+        // A piece that at most one neighbour offers but does not deliver counts as lacking. The
+        // home may know other holders.
         if let Some(piece) = urgent.filter(|piece| self.pieces.offers(*piece) <= 1)
             && !unoffered.contains(piece)
         {
@@ -533,12 +543,12 @@ impl Task {
     }
 }
 
-/// A report that a run owes its home.
+/// A report that is due for a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Renewal {
-    /// `None` if nothing has come that would renew it.
+    /// `None` if the run has made no progress that would renew the lease.
     pub(super) lease: Option<LeaseId>,
     pub(super) release: bool,
-    /// What the registry has asked for.
+    /// The backoff that the registry asked for.
     pub(super) pause: Option<Pause>,
 }

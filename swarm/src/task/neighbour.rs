@@ -1,4 +1,4 @@
-//! What a downloader knows of one peer.
+//! A downloader's state for one peer.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,37 +10,38 @@ use rand::rngs::StdRng;
 use crate::backoff::backoff;
 use crate::times;
 
-/// Bound on peers that a downloader deals with: the 20 of its own neighbourhood, as many that were introduced to it by
-/// others' neighbourhoods, and sources that the home named.
+/// Limit on peers per downloader: its own 20 neighbours, as many again that were introduced to it,
+/// and sources from the home.
 pub const NEIGHBOURS_MAX: usize = 48;
 
-/// Pieces taken from one peer at a time: one on its way while the next waits for the sender's link. What is fetched ahead of its
-/// reading has no more from all peers together.
+/// Pieces requested from one peer at a time: one in transit and one waiting for the sender's link.
+/// For a prefetch, this is the limit across all peers.
 pub const PIPELINE: usize = 2;
 
-/// A piece may take [`times::TIMEOUT`], and its length at this rate (bytes per second) on top.
+/// A piece's timeout is [`times::TIMEOUT`] plus its transfer time at this rate, in bytes per
+/// second.
 const RATE_MIN: u64 = 256 * 1024;
 
 /// One peer.
 #[derive(Debug)]
 pub struct Neighbour {
     has: Bitmap,
-    /// Whether a session exists or is being made.
+    /// Whether a session is open or being opened.
     connected: bool,
-    /// Whether a session exists.
+    /// Whether a session is open.
     up: bool,
     reconnect_at: Option<Instant>,
-    /// Since when it has been asked for a turn that it has not offered.
+    /// When the pending turn was requested.
     in_line: Option<Instant>,
-    /// The pieces that were asked of it.
+    /// The pending piece requests.
     requests: BTreeMap<PieceIndex, Request>,
     paused_until: Option<Instant>,
     failures: u32,
-    /// Refusals since it last delivered.
+    /// Refusals since the last delivery.
     refusals: u32,
-    /// When something last came from it, if that was noticed.
+    /// The last observed sign of life.
     heard: Option<Instant>,
-    /// How long it may be silent while it owes something.
+    /// The silence timeout while a request is pending.
     silence: Duration,
 }
 
@@ -67,13 +68,14 @@ impl Neighbour {
         }
     }
 
-    /// Notes that a session is being made; tells whether one is needed. One that gives everything has no news.
+    /// Returns whether to open a session, and records the attempt. A peer with all pieces has no
+    /// updates and needs none.
     pub(super) fn begin_connect(&mut self, now: Instant) -> bool {
         let soon = self.paused(now) || self.reconnect_at.is_some_and(|at| now < at);
         !soon && !self.has.is_full() && !std::mem::replace(&mut self.connected, true)
     }
 
-    /// Whether a session exists.
+    /// Whether a session is open.
     pub(super) fn is_up(&self) -> bool {
         self.up
     }
@@ -84,7 +86,8 @@ impl Neighbour {
 
     pub(super) fn gone(&mut self, now: Instant) {
         (self.connected, self.up) = (false, false);
-        // Homes go on naming it, and one that has nothing to say ends each session at once.
+        // Delay reconnecting. Homes keep listing the peer, and a peer without updates ends each
+        // session immediately.
         self.reconnect_at = Some(now + times::GONE);
     }
 
@@ -94,24 +97,26 @@ impl Neighbour {
         self.pause_until(now + self.pause().max(times::GONE));
     }
 
-    /// A short pause does not end a long one: who lied is not asked sooner because it was busy as well.
+    /// Never shortens a backoff, so a peer that lied is not retried sooner because it was also
+    /// busy.
     fn pause_until(&mut self, until: Instant) {
         self.paused_until = self.paused_until.max(Some(until));
     }
 
-    /// Whether nothing is lost if another takes its place: no session, nothing asked for, nothing to give.
+    /// Whether the peer can be evicted at no cost: it has no session, no pending request and no
+    /// useful piece.
     pub(super) fn expendable(&self, have: &Bitmap, now: Instant) -> bool {
         let gives = !self.paused(now) && self.has.iter().any(|piece| !have.contains(piece));
         !self.connected && self.owes_nothing() && !gives
     }
 
-    /// Whether it offers `piece`.
+    /// Whether the peer offers `piece`.
     #[must_use]
     pub fn has(&self, piece: PieceIndex) -> bool {
         self.has.contains(piece)
     }
 
-    /// What of `wanted` it offers, in order.
+    /// The `wanted` pieces that the peer offers, in order.
     pub(super) fn offers<'a>(
         &'a self,
         wanted: &'a Bitmap,
@@ -119,13 +124,13 @@ impl Neighbour {
         self.has.common(wanted)
     }
 
-    /// Whether it lacks something, so that a piece may be passed on to it.
+    /// Whether the peer is connected and lacks `piece`.
     #[must_use]
     pub fn lacks(&self, piece: PieceIndex) -> bool {
         self.connected && !self.has.contains(piece)
     }
 
-    /// Notes that it offers `piece`; tells whether that is new.
+    /// Records an offer of `piece` and returns whether it is new.
     pub(super) fn offer(&mut self, piece: PieceIndex) -> bool {
         self.has.insert(piece)
     }
@@ -140,80 +145,80 @@ impl Neighbour {
         pieces
     }
 
-    /// Whether it offers one of `pieces` that it is not asked for.
+    /// Whether the peer offers any of `pieces` that has not been requested from it.
     pub(super) fn gives_any(&self, pieces: &[PieceIndex]) -> bool {
         pieces
             .iter()
             .any(|piece| self.has(*piece) && !self.asked(*piece))
     }
 
-    /// Whether it offers one of `wanted`.
+    /// Whether the peer offers any of `wanted`.
     pub(super) fn offers_any(&self, wanted: &Bitmap) -> bool {
         self.has.intersects(wanted)
     }
 
-    /// All that it offers.
+    /// All pieces that the peer offers.
     pub(super) fn offered(&self) -> &Bitmap {
         &self.has
     }
 
-    /// Whether it may be asked for a turn at `now`.
+    /// Whether a turn may be requested at `now`.
     #[must_use]
     pub fn ready(&self, now: Instant) -> bool {
         self.in_line.is_none() && self.requests.len() < PIPELINE && !self.paused(now)
     }
 
-    /// Whether it was asked for nothing, or has given it.
+    /// Whether no request is pending.
     pub(super) fn owes_nothing(&self) -> bool {
         self.in_line.is_none() && self.requests.is_empty()
     }
 
-    /// Notes that it is asked for a turn; returns when its silence is to be judged.
+    /// Records a turn request and returns its silence deadline.
     pub(super) fn line_up(&mut self, now: Instant) -> Instant {
         self.in_line = Some(now);
         now + self.silence
     }
 
-    /// Notes that it waits for a turn no longer; tells whether it did.
+    /// Clears the turn request and returns whether there was one.
     pub(super) fn leave_line(&mut self) -> bool {
         self.in_line.take().is_some()
     }
 
-    /// Whether it is left alone at `now`.
+    /// Whether the peer is backed off at `now`.
     #[must_use]
     pub fn paused(&self, now: Instant) -> bool {
         self.paused_until.is_some_and(|until| now < until)
     }
 
-    /// Whether it is asked for `piece`.
+    /// Whether a request for `piece` is pending.
     #[must_use]
     pub fn asked(&self, piece: PieceIndex) -> bool {
         self.requests.contains_key(&piece)
     }
 
-    /// Since when it is asked for `piece`.
+    /// When `piece` was requested.
     pub(super) fn asked_since(&self, piece: PieceIndex) -> Option<Instant> {
         self.requests.get(&piece).map(|request| request.since)
     }
 
-    /// Since when it is asked for a turn.
+    /// When the pending turn was requested.
     pub(super) fn in_line_since(&self) -> Option<Instant> {
         self.in_line
     }
 
-    /// The pieces it is asked for.
+    /// The pieces with pending requests.
     pub fn requested(&self) -> impl Iterator<Item = PieceIndex> + '_ {
         self.requests.keys().copied()
     }
 
-    /// Notes that something has come from it; returns since when it had been silent, if it owed something.
+    /// Records a sign of life. Returns the start of the silence if a request is pending.
     pub(super) fn heard(&mut self, now: Instant) -> Option<Instant> {
         let silent_since = self.silent_since();
         self.heard = Some(now);
         silent_since
     }
 
-    /// Since when nothing has come from it, if it owes something.
+    /// The start of the peer's silence, if a request is pending.
     pub(super) fn silent_since(&self) -> Option<Instant> {
         let owed = self
             .requests
@@ -224,17 +229,17 @@ impl Neighbour {
         owed.map(|since| self.alive(since))
     }
 
-    /// Sets how long it may be silent while it owes something.
+    /// Sets the silence timeout.
     pub(super) fn set_silence(&mut self, silence: Duration) {
         self.silence = silence;
     }
 
-    /// When it was last known to be alive, as far as something that it was asked for at `since` is concerned.
+    /// The start of the silence for a request sent at `since`.
     fn alive(&self, since: Instant) -> Instant {
         self.heard.map_or(since, |heard| heard.max(since))
     }
 
-    /// Notes that it is asked for a piece; returns when its silence is to be judged.
+    /// Records a piece request and returns its silence deadline.
     pub(super) fn ask(&mut self, piece: PieceIndex, bytes: u32, now: Instant) -> Instant {
         let transfer = Duration::from_millis(u64::from(bytes) * 1000 / RATE_MIN);
         self.requests.insert(
@@ -247,7 +252,7 @@ impl Neighbour {
         now + self.silence
     }
 
-    /// Notes that a piece has come; returns since when it was on its way, if it was asked for.
+    /// Records a delivered piece. Returns when it was requested, if it was.
     pub(super) fn delivered(&mut self, piece: PieceIndex) -> Option<Instant> {
         self.failures = 0;
         self.refusals = 0;
@@ -258,7 +263,7 @@ impl Neighbour {
         self.requests.remove(&piece).is_some()
     }
 
-    /// Notes that a request failed; tells whether it was still open.
+    /// Records a failed piece request and returns whether it was still pending.
     pub(super) fn fail(
         &mut self,
         piece: PieceIndex,
@@ -273,7 +278,7 @@ impl Neighbour {
         open
     }
 
-    /// Notes that it offers no turn; tells whether it was still asked for one.
+    /// Records a failed turn request and returns whether it was still pending.
     pub(super) fn fail_turn(
         &mut self,
         kind: Option<ErrorKind>,
@@ -304,13 +309,13 @@ impl Neighbour {
         self.pause_until(now + pause);
     }
 
-    /// Whether nothing has come from it for so long that it offers no turn any more.
+    /// Whether the turn request has timed out in silence.
     pub(super) fn line_is_dead(&self, now: Instant) -> bool {
         self.in_line
             .is_some_and(|since| now >= self.alive(since) + self.silence)
     }
 
-    /// The requests that are given up, and whether because the peer is silent.
+    /// Returns the expired piece requests, each with whether silence was the cause.
     pub(super) fn overdue(&self, now: Instant) -> Vec<(PieceIndex, bool)> {
         let overdue = |(piece, request): (&PieceIndex, &Request)| {
             let silent = now >= self.alive(request.since) + self.silence;

@@ -1,4 +1,4 @@
-//! What neighbours are told of the pieces that have come.
+//! Announces new pieces to neighbours in batches.
 
 use std::time::Instant;
 
@@ -6,7 +6,7 @@ use darter_tracker::{NodeId, PieceIndex, PieceRange};
 
 use super::{Action, Neighbour, Task};
 
-/// Pieces that have come and that neighbours were not told of yet.
+/// Pieces that have not been announced yet.
 #[derive(Debug, Default)]
 pub(super) struct News {
     pieces: Vec<PieceIndex>,
@@ -14,13 +14,13 @@ pub(super) struct News {
 }
 
 impl News {
-    /// A piece has come, to be told by `at`.
+    /// Queues a piece to be announced by `at`.
     pub(super) fn add(&mut self, piece: PieceIndex, at: Instant) {
         self.pieces.push(piece);
         self.tell_by(at);
     }
 
-    /// All of it is to be told by `at`.
+    /// Schedules the whole batch to be announced by `at`.
     pub(super) fn tell_by(&mut self, at: Instant) {
         self.due = Some(self.due.map_or(at, |sooner| sooner.min(at)));
     }
@@ -33,7 +33,7 @@ impl News {
         self.pieces.is_empty()
     }
 
-    /// What is to be told now, in order.
+    /// Takes the batch, in order.
     fn take(&mut self) -> Vec<PieceIndex> {
         self.due = None;
         self.pieces.sort_unstable();
@@ -42,7 +42,7 @@ impl News {
 }
 
 impl Task {
-    /// Tells neighbours what has come, all at once when the task is complete.
+    /// Announces the batch when it is due, or immediately if the task is complete.
     pub(super) fn tell_neighbours(&mut self, now: Instant) {
         let due = self.news.due().is_some_and(|at| at <= now)
             || self.is_complete() && !self.news.is_empty();
@@ -50,7 +50,7 @@ impl Task {
             return;
         }
         let pieces = self.news.take();
-        // Who has told that it holds them does not need to know.
+        // Skip neighbours that already have all of these pieces.
         let lacks = |neighbour: &Neighbour| {
             neighbour.is_up() && pieces.iter().any(|piece| !neighbour.has(*piece))
         };

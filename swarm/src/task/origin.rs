@@ -1,5 +1,5 @@
-//! The runs that this node fetches from the registry: what is known of each, and what the home is told of them. `runs` begins
-//! and ends them.
+//! The state of the runs that this node fetches from the registry, and the reports that the home
+//! gets about them. `runs` starts and ends them.
 
 mod runs;
 
@@ -16,34 +16,37 @@ use super::{Action, OriginFailure, RunId};
 use crate::backoff::backoff;
 use crate::times;
 
-/// How long a registry that has given something of the blob may take to the first byte of another run (a cold object store behind two
-/// redirects). Then silence costs the lease. Before it has given anything, [`times::WORK_MAX`] holds.
+/// Time to first byte for a registry that has already served part of the blob. It allows for a cold
+/// object store behind two redirects. Longer silence costs the lease. Before the registry has
+/// served anything, [`times::WORK_MAX`] applies.
 pub const FIRST_BYTE: Duration = Duration::from_secs(10);
 
-/// What this node fetches.
+/// A task's registry state.
 #[derive(Debug, Default)]
 pub(super) struct Origin {
     runs: BTreeMap<RunId, Run>,
     next_run: u64,
-    /// Runs that this node's other tasks have.
+    /// The run count of this node's other tasks.
     pub(super) fetching_elsewhere: usize,
     concurrency: Concurrency,
-    /// Fetched and not passed on, since when. For [`times::GONE`], or neighbours that take nothing would keep this node from fetching.
+    /// Fetched pieces that no neighbour has taken, with their fetch time. Entries expire after
+    /// [`times::GONE`], so idle neighbours cannot stop this node from fetching.
     unpassed: BTreeMap<PieceIndex, Instant>,
-    /// Held from before or fetched, not uploaded to anybody, and not known to be held by a neighbour.
+    /// Fetched or previously held pieces that were never uploaded and that no neighbour is known to
+    /// hold.
     unshared: BTreeSet<PieceIndex>,
     refused: bool,
-    /// The registry gives the blob only as a whole.
+    /// Whether the registry serves the blob only whole.
     whole_only: bool,
-    /// The home is asked, or to be asked, to lend that to this node.
+    /// Whether a lease for the whole blob is being requested, or is about to be.
     pub(super) claims_whole: bool,
-    /// Something has come from the registry.
+    /// Whether the registry has sent any bytes.
     answered: bool,
-    /// When the home last said that the registry works on another member's request.
+    /// When the home last reported that the registry is working on another member's request.
     works_elsewhere: Option<Instant>,
     not_before: Option<Instant>,
     failures: u32,
-    /// Leases that ended early and are owed back, with the pause that the registry asked for, and when.
+    /// Leases that ended early and must be released, with any backoff that the registry asked for.
     owed: VecDeque<Owed>,
 }
 
@@ -56,30 +59,30 @@ struct Owed {
 
 #[derive(Debug)]
 struct Run {
-    /// The home that gave the lease; `None` for what was begun without one.
+    /// The lease and the home that granted it. `None` if the run started without one.
     lease: Option<(NodeId, LeaseId)>,
     pieces: PieceRange,
     /// The next piece to arrive.
     next: u32,
-    /// Pieces that were allowed to be read and have not arrived.
+    /// Pieces that may be read but have not arrived.
     credit: u32,
-    /// Pieces arrived since the last report.
+    /// Whether pieces have arrived since the last report.
     fresh: bool,
     reported: Instant,
     began: Instant,
-    /// When bytes last came, or the run began, or was held up.
+    /// When the run last received bytes, started or was paused.
     alive: Instant,
     begun: bool,
-    /// Whether the response has more pieces than are to be read of it.
+    /// Whether the response extends beyond the pieces to be read.
     cut: bool,
-    /// Whether it is the one response that a registry gives which takes no notice of ranges.
+    /// Whether this is the single response of a registry that ignores ranges.
     whole: bool,
-    /// Whether the registry has been asked and has not begun to answer, for longer than usual.
+    /// Whether the registry is taking unusually long to start its response.
     works: bool,
 }
 
 impl Run {
-    /// How long the registry may be silent.
+    /// The timeout for silence from the registry.
     fn patience(&self) -> Duration {
         if self.begun {
             times::TIMEOUT
@@ -88,7 +91,8 @@ impl Run {
         }
     }
 
-    /// Whether something that it has still to bring is wanted. One that brings the whole goes on while anything is.
+    /// Whether any remaining piece is wanted. A whole-blob run continues while any piece of the
+    /// blob is.
     fn is_wanted(&self, unwanted: Option<&Bitmap>) -> bool {
         let Some(unwanted) = unwanted else {
             return true;
@@ -103,7 +107,7 @@ impl Run {
 }
 
 impl Origin {
-    /// Begins a run.
+    /// Starts a run.
     pub(super) fn start(
         &mut self,
         lease: Option<(NodeId, LeaseId)>,
@@ -132,7 +136,8 @@ impl Origin {
         vec![Action::Fetch { run, pieces }]
     }
 
-    /// Begins the one response that has all `pieces`. Its lease follows with [`Self::rebind`], if there is a home.
+    /// Starts a single response for all `pieces`. If there is a home, [`Self::rebind`] adds the
+    /// lease.
     pub(super) fn start_whole(&mut self, pieces: u32, now: Instant) -> Vec<Action> {
         let actions = self.start(
             None,
@@ -152,20 +157,20 @@ impl Origin {
         self.whole_only
     }
 
-    /// Whether this node reads the one response that has everything.
+    /// Whether this node is reading a whole-blob response.
     pub(super) fn reads_whole(&self) -> bool {
         self.runs.values().any(|run| run.whole)
     }
 
-    /// The registry has been asked for a run and says nothing yet. Where it has given something of the blob before, it has the blob,
-    /// and such silence is as any other.
+    /// Records that the registry has not started to respond to a run. If it has already served part
+    /// of the blob, it has the blob, and the normal timeout applies.
     pub(super) fn works(&mut self, run: RunId, now: Instant) {
         if let Some(state) = self.runs.get_mut(&run).filter(|_| !self.answered) {
             (state.works, state.alive) = (true, now);
         }
     }
 
-    /// Whether a registry works on its answer, to this node or to another.
+    /// Whether a registry is still preparing a response, for this node or another.
     pub(super) fn waits_for_registry(&self, now: Instant) -> bool {
         let elsewhere = self
             .works_elsewhere
@@ -173,12 +178,12 @@ impl Origin {
         elsewhere || self.runs.values().any(|run| run.works)
     }
 
-    /// Gives back a lease that is of no use.
+    /// Releases an unneeded lease.
     pub(super) fn give_back(&mut self, lease: Option<(NodeId, LeaseId)>) {
         self.owe(lease, None);
     }
 
-    /// Ends the runs of which nothing more is wanted, once what is on its way has come.
+    /// Ends runs with no wanted pieces left, once their pieces in flight have arrived.
     fn end_unwanted(&mut self, unwanted: Option<&Bitmap>) -> Vec<Action> {
         let over =
             |run: &Run| run.credit == 0 && run.next < run.pieces.end() && !run.is_wanted(unwanted);
@@ -195,7 +200,7 @@ impl Origin {
         over.into_iter().map(|run| Action::Stop { run }).collect()
     }
 
-    /// Nothing is fetched yet; this is `held` from before.
+    /// Creates the state for a task that already holds `held`.
     pub(super) fn new(held: &Bitmap) -> Self {
         Self {
             unshared: held.iter().collect(),
@@ -227,7 +232,7 @@ impl Origin {
             return;
         };
         if failure == OriginFailure::WholeOnly {
-            // Its lease ends when the home is asked for the whole.
+            // The lease ends when the whole blob is requested from the home.
             self.whole_only = true;
             return;
         }
@@ -247,8 +252,8 @@ impl Origin {
         }
     }
 
-    /// The home says that the registry is to be left alone. That is believed for [`times::STALE`] at most; the home is
-    /// asked again before.
+    /// Applies a registry backoff reported by the home, capped at [`times::STALE`]. The home is
+    /// asked again before that ends.
     pub(super) fn pause(&mut self, pause: Option<Pause>, now: Instant) {
         if let Some(pause) = pause {
             let until = now + pause.left.min(times::STALE);
@@ -267,7 +272,7 @@ impl Origin {
         self.refused
     }
 
-    /// What open runs have still to bring.
+    /// The outstanding pieces of the open runs.
     pub(super) fn under_way(&self) -> Vec<PieceRange> {
         let left = |run: &Run| PieceRange {
             first: PieceIndex(run.next),
@@ -280,20 +285,21 @@ impl Origin {
             .collect()
     }
 
-    /// A home has taken over: runs go on under its `leases`, and end where those end. Others stop, and a lease for a run that has
-    /// ended meanwhile is given back: the home would else wait for it until it lapses.
+    /// Moves the runs to a new home's `leases` and truncates them to match. Runs without a lease
+    /// stop. Leases for runs that have already ended are released, or the home would wait for them
+    /// to expire.
     pub(super) fn rebind(&mut self, home: NodeId, leases: &[Lease]) -> Vec<Action> {
-        // Leases of a former home are not owed back to it.
+        // A former home's leases need not be released.
         self.owed.clear();
         let mut stopped = Vec::new();
         self.runs.retain(|id, run| {
-            // A run that has ended meanwhile is none that could stop.
+            // A finished run needs no `Stop`.
             let finished = run.next >= run.pieces.end();
             let own =
                 |lease: &&Lease| run.pieces.contains(lease.pieces.first) && lease.pieces.end() <= run.pieces.end();
             let Some(lease) = leases.iter().find(own).filter(|lease| finished || run.next < lease.pieces.end()) else {
                 if !finished {
-                    tracing::debug!(%home, run = ?id, "a run is stopped, since a new home does not lend it");
+                    tracing::debug!(%home, run = ?id, "run not leased by the new home");
                     stopped.push(Action::Stop { run: *id });
                 }
                 return false;
@@ -320,37 +326,37 @@ impl Origin {
         self.unpassed.remove(&piece);
     }
 
-    /// Somebody else has `piece`.
+    /// Records that a peer has `piece`.
     pub(super) fn shared(&mut self, piece: PieceIndex) {
         self.unshared.remove(&piece);
     }
 
-    /// Whether a run that is open will bring `piece`.
+    /// Whether an open run will deliver `piece`.
     pub(super) fn covers(&self, piece: PieceIndex) -> bool {
         self.runs
             .values()
             .any(|run| run.pieces.contains(piece) && piece.0 >= run.next)
     }
 
-    /// Whether the registry may be asked for another run. While the last pieces of one are on their way the next may
-    /// be asked for, so that there is no gap.
+    /// Whether another run may start. The next one may start while the last pieces of the previous
+    /// one are in flight, which avoids a gap.
     pub(super) fn can_start(&self, now: Instant) -> bool {
         self.may_ask(now) && self.open() < self.concurrency.runs()
     }
 
-    /// Runs that may be read at a time.
+    /// The number of runs that may be read concurrently.
     pub(super) fn concurrency(&self) -> usize {
         self.concurrency.runs()
     }
 
-    /// Whether neighbours take each fetched piece `within` this time.
+    /// Whether neighbours are taking each fetched piece `within` this time.
     pub(super) fn keeps_up(&self, within: Duration, now: Instant) -> bool {
         self.unpassed
             .values()
             .all(|since| now.saturating_duration_since(*since) < within)
     }
 
-    /// Runs of which there is more to ask for.
+    /// The number of runs with pieces left to read.
     pub(super) fn open(&self) -> usize {
         self.runs
             .values()
@@ -358,12 +364,12 @@ impl Origin {
             .count()
     }
 
-    /// Whether something was fetched that no neighbour has taken yet.
+    /// Whether any fetched piece is still waiting for a neighbour to take it.
     pub(super) fn waits_to_pass_on(&self) -> bool {
         !self.unpassed.is_empty()
     }
 
-    /// Whether a run that is open was begun after `then`.
+    /// Whether an open run started after `then`.
     pub(super) fn began_since(&self, then: Instant) -> bool {
         self.runs.values().any(|run| run.began > then)
     }
@@ -373,23 +379,23 @@ impl Origin {
         self.runs.is_empty()
     }
 
-    /// The pieces that open runs will bring.
+    /// The pieces that open runs will deliver.
     pub(super) fn covered(&self) -> impl Iterator<Item = PieceIndex> + '_ {
         self.runs
             .values()
             .flat_map(|run| (run.next..run.pieces.end()).map(PieceIndex))
     }
 
-    /// Whether the registry may be asked at all. A node may have one run beside those that it reads: the next is asked for while the last
-    /// pieces of one come, and a reader may need something at once.
+    /// Whether any registry request is allowed. One run beyond the concurrency limit may be open,
+    /// to overlap with the end of another or to fetch an urgent piece.
     pub(super) fn may_ask(&self, now: Instant) -> bool {
         !self.refused
             && self.runs.len() <= self.concurrency.runs()
             && self.not_before.is_none_or(|at| now >= at)
     }
 
-    /// What became of a lease. The run that had it may have another by now, as a home that was left and is back gives a new one;
-    /// what is said of the former one says nothing about it.
+    /// Applies the reported state of a lease. A run may have a new lease by now, from a home that
+    /// this node left and returned to. The state of the old lease does not affect it.
     pub(super) fn lease_state(
         &mut self,
         lease: (NodeId, LeaseId),
@@ -403,13 +409,13 @@ impl Origin {
             .iter()
             .find(|(_, run)| run.lease == Some(lease))
             .map(|(id, _)| *id)?;
-        // A run whose last piece has arrived is over anyway.
+        // A run whose last piece has arrived needs no `Stop`.
         let unfinished = self
             .runs
             .remove(&run)
             .is_some_and(|run| run.next < run.pieces.end());
         if unfinished {
-            tracing::debug!(home = %lease.0, ?run, "a run is stopped, since its lease is over");
+            tracing::debug!(home = %lease.0, ?run, "stopping a run whose lease has ended");
         }
         unfinished.then_some(Action::Stop { run })
     }
@@ -433,9 +439,9 @@ impl Origin {
         }
     }
 
-    /// The report that is due to `home`: pieces arrived, a lease wants renewal, or one is given back.
+    /// Returns the next report for `home`: new pieces, a renewal or a release.
     pub(super) fn renewal(&mut self, home: NodeId, now: Instant) -> Option<Renewal> {
-        // Leases of a former home are moot.
+        // A former home's leases need not be released.
         self.owed.retain(|owed| owed.home == home);
         if let Some(Owed {
             lease,
@@ -446,7 +452,7 @@ impl Origin {
             let left = paused_until
                 .map(|until| until.saturating_duration_since(now))
                 .filter(|left| !left.is_zero());
-            // Which registry it is, whoever carries the report out knows.
+            // The caller fills in the registry.
             let pause = left.map(|left| Pause {
                 registry: RegistryTag::default(),
                 left,
@@ -465,10 +471,12 @@ impl Origin {
                 || !state.begun;
             let due = now.saturating_duration_since(state.reported) >= times::SIGN_OF_LIFE;
             if to == home && (state.fresh || due) {
-                // A registry that pauses costs the lease in time; what still speaks for the fetcher is that it says something.
+                // A stalled registry eventually costs the lease. The report still shows that the
+                // fetcher is alive.
                 let lease = Some(lease).filter(|_| state.fresh || alive);
                 (state.fresh, state.reported) = (false, now);
-                // So long others leave the registry alone, unless it is said again.
+                // Other members leave the registry alone for this long, unless the report is
+                // repeated.
                 let pause = state.works.then(|| Pause {
                     registry: RegistryTag::default(),
                     left: times::PAUSE,
@@ -484,7 +492,8 @@ impl Origin {
     }
 
     pub(super) fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> {
-        // Both are points in time: one that moved with `now` would never come while something else happens more often.
+        // Both deadlines are fixed instants. One relative to `now` would never expire while events
+        // keep arriving.
         let runs = self.runs.values().flat_map(|run| {
             let renew = run.lease.map(|_| run.reported + times::SIGN_OF_LIFE);
             [renew, (run.credit > 0).then(|| run.alive + run.patience())]
@@ -504,7 +513,7 @@ impl Origin {
 mod tests {
     #![allow(
         clippy::disallowed_methods,
-        reason = "a test needs some instant to start at"
+        reason = "tests need a starting instant"
     )]
 
     use super::*;

@@ -1,10 +1,15 @@
-//! Whom to ask for a turn, and which piece to take when it comes: the first of the blob if a reader waits for it; else what its holder
-//! names because nobody else has it; else what a reader has waited for, so that clients stream; else the rarest, at random, or in order
-//! where all neighbours have it.
+//! Chooses the peers to ask for turns, and the piece to take on each turn. Pieces are preferred in
+//! this order:
 //!
-//! Every neighbour with a wanted piece is asked for a turn. Once a turn has come for which this node had no room, only two are asked
-//! for each place that becomes free. The piece is chosen when the turn comes, by what is wanted then: nothing waits for a busy
-//! neighbour that another could give.
+//! 1. The blob's first piece, if a reader is waiting for it.
+//! 2. The piece that the sender suggests because no other member has it.
+//! 3. A piece that a reader has been waiting for, so that clients can stream.
+//! 4. The rarest piece. Ties are broken at random, or in reading order if all neighbours have the
+//!    piece.
+//!
+//! Every neighbour with a wanted piece is asked for a turn. After a turn finds no free download
+//! slot, only two neighbours are asked for each slot that frees up. The piece is chosen only when
+//! the turn arrives, so no piece waits for a busy neighbour while another could serve it.
 
 use std::borrow::Cow;
 use std::time::Instant;
@@ -16,25 +21,25 @@ use rand::seq::SliceRandom as _;
 use super::neighbour::PIPELINE;
 use super::{Action, Neighbour, Task, Waiting};
 
-/// Turns that are asked for when there is room for one more piece. One of two peers is likely to be free soon.
+/// Turns requested per free download slot. One of two peers is likely to be free soon.
 const ASKS_PER_PLACE: usize = 2;
 
-/// Requests for turns, beside what each neighbour owes.
+/// The task-wide state of turn requests.
 #[derive(Debug, Default)]
 pub(super) struct Questions {
-    /// None is made, because this node has no room for what a turn would bring.
+    /// Whether requests are suspended for lack of a download slot.
     pub(super) starved: bool,
-    /// Those for which there is room, and which nobody answers: others are asked.
+    /// Requests that had a slot but failed. Other peers are asked instead.
     pub(super) unanswered: usize,
 }
 
 impl Task {
-    /// A peer offers the turn that it was asked for. Returns the piece to take, to be answered with [`Self::handle_piece`] or
-    /// [`Self::handle_piece_failed`]; with `None` the turn is left to others.
+    /// Handles a turn from a peer. Returns the piece to take, or `None` to pass. Report the result
+    /// with [`Self::handle_piece`] or [`Self::handle_piece_failed`].
     ///
-    /// `room` says whether [`crate::intake`] has a place for a piece. Without one no turn is asked for until [`Self::handle_room`]. The
-    /// peer may have `named` a piece that only it has. Earlier actions have to be carried out before: one of them may
-    /// cancel the same piece.
+    /// `room` is whether [`crate::intake`] has a free slot. If it has none, no turns are requested
+    /// until [`Self::handle_room`]. `named` is the peer's suggestion of a piece that only it has.
+    /// Execute all pending actions first, since one of them may cancel the same piece.
     #[must_use]
     pub fn handle_turn(
         &mut self,
@@ -53,19 +58,19 @@ impl Task {
         piece
     }
 
-    /// Whether [`Self::handle_room`] is waited for.
+    /// Whether the task is waiting for [`Self::handle_room`].
     #[must_use]
     pub fn is_starved(&self) -> bool {
         self.questions.starved
     }
 
-    /// This node has room for one more piece; tells whether anybody is asked for one. Of the pulls that wait for room one is told
-    /// at a time, and the next if it has no use for it.
+    /// Handles a free download slot and returns whether the task requested a turn for it. If it did
+    /// not, the caller offers the slot to the next waiting pull.
     pub fn handle_room(&mut self, now: Instant) -> bool {
         self.is_starved() && self.ask_for_room(ASKS_PER_PLACE, now)
     }
 
-    /// A peer offers no turn. `kind` is `None` if it merely has too many others.
+    /// Handles a refused turn. `kind` is `None` if the peer was only busy.
     pub fn handle_turn_failed(&mut self, peer: NodeId, kind: Option<ErrorKind>, now: Instant) {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
@@ -83,7 +88,7 @@ impl Task {
         self.advance(now);
     }
 
-    /// Gives up what is past its deadline. A node that is late itself gives it up without blaming anybody.
+    /// Cancels expired requests. A node that has stalled itself blames no peer for them.
     pub(super) fn expire_requests(&mut self, now: Instant) {
         let mut overdue: Vec<(NodeId, Option<PieceIndex>, bool)> = Vec::new();
         for (peer, neighbour) in self
@@ -126,7 +131,7 @@ impl Task {
             if let Some(last) = last {
                 self.patience.give_up(peer, last, now);
             }
-            // A peer that is merely slow is of use to others.
+            // A peer that is only slow is still useful to others.
             if let Some(kind) = kind.filter(|_| silent) {
                 let pieces = piece.map(|first| darter_tracker::PieceRange { first, count: 1 });
                 self.blame(peer, pieces.into_iter().collect(), kind);
@@ -134,7 +139,8 @@ impl Task {
         }
     }
 
-    /// Asks everybody for a turn who offers something that is wanted, unless what comes would find no room.
+    /// Requests a turn from every peer with a wanted piece, unless the task is waiting for a
+    /// download slot.
     pub(super) fn drive_requests(&mut self, now: Instant) {
         let unanswered = std::mem::take(&mut self.questions.unanswered);
         if self.is_complete() {
@@ -151,7 +157,7 @@ impl Task {
         ask.into_iter().for_each(|peer| self.ask(peer, now));
     }
 
-    /// Asks this number of neighbours for turns; tells whether there was any to ask.
+    /// Requests turns from up to `most` neighbours and returns whether there was any.
     fn ask_for_room(&mut self, most: usize, now: Instant) -> bool {
         let mut askable = self.in_order_of_need(now);
         self.questions.starved = askable.len() > most;
@@ -160,7 +166,8 @@ impl Task {
         !askable.is_empty()
     }
 
-    /// Those who may be asked for a turn: who can give what a reader waits for, then the others, at random.
+    /// Returns the eligible peers in random order, starting with those that have a piece a reader
+    /// is waiting for.
     fn in_order_of_need(&mut self, now: Instant) -> Vec<NodeId> {
         let wanted = self.wanted();
         let due = |waiting: &&Waiting| {
@@ -186,7 +193,7 @@ impl Task {
         order
     }
 
-    /// Those who offer something that is wanted and are not asked for a turn yet.
+    /// Returns the peers that offer a wanted piece and can be asked for a turn.
     fn askable(&self, wanted: &Bitmap, now: Instant) -> Vec<NodeId> {
         if self.readers.background && self.in_flight() >= PIPELINE {
             return Vec::new();
@@ -199,7 +206,7 @@ impl Task {
             .collect()
     }
 
-    /// Asks one neighbour for a turn, if it offers something that is wanted.
+    /// Requests a turn from one neighbour if it offers a wanted piece.
     pub(super) fn drive_request(&mut self, peer: NodeId, now: Instant) {
         if self.readers.background && self.in_flight() >= PIPELINE {
             return;
@@ -214,7 +221,7 @@ impl Task {
         }
     }
 
-    /// Asks a neighbour for a turn.
+    /// Requests a turn from a neighbour.
     pub(super) fn ask(&mut self, peer: NodeId, now: Instant) {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
@@ -224,7 +231,7 @@ impl Task {
         self.actions.push_back(Action::Ask { peer });
     }
 
-    /// The piece that is best to have now, noted as asked of `peer`.
+    /// Chooses the best piece and records it as requested from `peer`.
     fn use_turn(
         &mut self,
         peer: NodeId,
@@ -249,7 +256,7 @@ impl Task {
         Some(piece)
     }
 
-    /// Pieces that neighbours were asked for.
+    /// The number of pending piece requests.
     fn in_flight(&self) -> usize {
         self.neighbours
             .values()
@@ -257,7 +264,7 @@ impl Task {
             .sum()
     }
 
-    /// The piece to take from `peer`, if it has one that is wanted.
+    /// Chooses a wanted piece that `peer` has.
     fn choose(
         &mut self,
         peer: NodeId,
@@ -270,14 +277,15 @@ impl Task {
             wanted.contains(*piece) && neighbour.has(*piece) && self.pieces.offers(*piece) == 1
         };
         let named = named.filter(only_there);
-        // Nobody can begin to read without the first piece; when it comes its holder has nothing else yet.
+        // No client can start reading without the first piece, and its holder has nothing else yet
+        // when it arrives.
         let awaited = self
             .awaited(peer, &wanted, now)
             .filter(|piece| named.is_none() || piece.0 == 0);
         awaited.or(named).or_else(|| self.rarest(peer, &wanted))
     }
 
-    /// What readers want and is neither held nor on its way.
+    /// The wanted pieces that are neither held nor in flight.
     pub(super) fn wanted(&self) -> Cow<'_, Bitmap> {
         if self.origin.idle() && self.pieces.unwanted().is_none() {
             return Cow::Borrowed(self.pieces.unasked());
@@ -292,7 +300,8 @@ impl Task {
         Cow::Owned(wanted)
     }
 
-    /// A piece that was asked of a peer, and that it does not give, is wanted again unless another was asked as well.
+    /// Marks a piece as wanted again after a failed request, unless another request for it is
+    /// pending.
     pub(super) fn want_again(&mut self, piece: PieceIndex) {
         if !self
             .neighbours
@@ -303,7 +312,7 @@ impl Task {
         }
     }
 
-    /// Whether a piece is on its way, from the registry or from a peer.
+    /// Whether a piece is in flight from the registry or a peer.
     pub(super) fn coming(&self, piece: PieceIndex) -> bool {
         self.origin.covers(piece)
             || self
@@ -312,7 +321,7 @@ impl Task {
                 .any(|neighbour| neighbour.asked(piece))
     }
 
-    /// What a reader has waited for long enough.
+    /// Returns a piece of `peer` that a reader has waited long enough for.
     fn awaited(&self, peer: NodeId, wanted: &Bitmap, now: Instant) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get(&peer)?;
         let due = |waiting: &&Waiting| {
@@ -349,7 +358,8 @@ impl Task {
             if best.is_some_and(|(fewest, ..)| holders > fewest) {
                 continue;
             }
-            // What all have nobody waits to get from here: then it comes as it is read.
+            // No neighbour needs a piece that all of them have, so take such pieces in reading
+            // order.
             let order = if holders >= all {
                 piece.0.wrapping_sub(read)
             } else {

@@ -1,6 +1,7 @@
-//! The pieces of a task: which are held, which are wanted, and how many neighbours offer each.
+//! Tracks which pieces are held, which are wanted, and how many neighbours offer each.
 //!
-//! Where readers want parts of a blob alone, what is fetched is what they read, and nothing once they have gone.
+//! If readers want only parts of a blob, only those parts are fetched. Fetching stops when the
+//! readers leave.
 
 use std::time::Instant;
 
@@ -12,16 +13,17 @@ use super::Task;
 #[derive(Debug)]
 pub(super) struct Pieces {
     held: Bitmap,
-    /// Neither held nor asked of a peer; what the registry is asked for is among it.
+    /// Pieces that are neither held nor requested from a peer. This includes those requested from
+    /// the registry.
     unasked: Bitmap,
-    /// What no reader wants; `None` while somebody wants the whole.
+    /// Pieces that no reader wants. `None` while the whole blob is wanted.
     unwanted: Option<Bitmap>,
-    /// Neighbours that offer each.
+    /// The number of neighbours that offer each piece.
     offers: Vec<u32>,
 }
 
 impl Pieces {
-    /// All that are not `held` are wanted, and nobody offers any.
+    /// Creates the state in which every missing piece is wanted and none is offered.
     pub(super) fn new(held: Bitmap) -> Self {
         let mut unasked = Bitmap::full(held.pieces());
         unasked.remove_all(&held);
@@ -45,35 +47,35 @@ impl Pieces {
         self.unwanted.as_ref()
     }
 
-    /// A piece has come; tells whether it was not held.
+    /// Records a received piece and returns whether it is new.
     pub(super) fn arrived(&mut self, piece: PieceIndex) -> bool {
         self.unasked.remove(piece);
         self.held.insert(piece)
     }
 
-    /// A peer is asked for a piece.
+    /// Records that `piece` was requested from a peer.
     pub(super) fn asked(&mut self, piece: PieceIndex) {
         self.unasked.remove(piece);
     }
 
-    /// No peer is asked for a piece any more.
+    /// Records that no request for `piece` is pending any more.
     pub(super) fn given_up(&mut self, piece: PieceIndex) {
         if !self.held.contains(piece) {
             self.unasked.insert(piece);
         }
     }
 
-    /// A neighbour offers a piece.
+    /// Counts a neighbour's offer.
     pub(super) fn offered(&mut self, piece: PieceIndex) {
         self.offers[piece.0 as usize] += 1;
     }
 
-    /// A neighbour that offered a piece does so no more.
+    /// Removes a neighbour's offer.
     pub(super) fn withdrawn(&mut self, piece: PieceIndex) {
         self.offers[piece.0 as usize] -= 1;
     }
 
-    /// How many neighbours offer a piece.
+    /// The number of neighbours that offer `piece`.
     pub(super) fn offers(&self, piece: PieceIndex) -> u32 {
         self.offers
             .get(piece.0 as usize)
@@ -83,7 +85,8 @@ impl Pieces {
 }
 
 impl Task {
-    /// What readers want of the blob; `None` is all of it, as at the beginning. What is on its way comes to its end.
+    /// Sets the pieces that readers want. `None`, the default, means all. Transfers in flight run
+    /// to completion.
     pub fn handle_parts(&mut self, parts: Option<Bitmap>, now: Instant) {
         let unwanted = parts.map(|parts| {
             let mut unwanted = Bitmap::full(self.geometry.pieces());
@@ -97,13 +100,13 @@ impl Task {
         }
     }
 
-    /// Whether no more than parts of the blob are wanted.
+    /// Whether only parts of the blob are wanted.
     #[must_use]
     pub fn wants_parts(&self) -> bool {
         self.pieces.unwanted.is_some()
     }
 
-    /// Whether everything that is wanted is held, though that is not the whole.
+    /// Whether only parts are wanted and all of them are held.
     #[must_use]
     pub fn is_satisfied(&self) -> bool {
         self.wants_parts() && !self.pieces.held().missing().any(|piece| self.wants(piece))
@@ -115,7 +118,7 @@ impl Task {
         self.pieces.offers(piece) > 0
     }
 
-    /// Whether a reader wants `piece`, or the whole.
+    /// Whether a reader wants `piece` or the whole blob.
     pub(super) fn wants(&self, piece: PieceIndex) -> bool {
         self.pieces
             .unwanted
@@ -123,7 +126,7 @@ impl Task {
             .is_none_or(|unwanted| !unwanted.contains(piece))
     }
 
-    /// The first part of a run from the wire that this blob has, and that is wanted.
+    /// Returns the first stretch of a run from the wire that is in range and wanted.
     pub(super) fn useful(&self, run: PieceRange) -> Option<PieceRange> {
         let mut pieces = self
             .existing(run)?

@@ -1,8 +1,9 @@
-//! Registries that give a blob only as a whole, in one response: caches that do not have it yet, mostly.
+//! Handles registries that serve a blob only whole, in a single response. Most are caches that do
+//! not have the blob yet.
 //!
-//! One member reads that response, from the first byte to the last, and the others take the pieces from it. Which one is for the home
-//! to say: whoever has found out asks it for all of the blob at once ([`Mark::Whole`]), by registering anew, which ends the lease that
-//! was of no use.
+//! One member reads that response, and the others get their pieces from it. The home picks that
+//! member. A fetcher that discovers the restriction registers again and requests the whole blob
+//! ([`Mark::Whole`]), which also ends its unusable lease.
 
 use std::time::Instant;
 
@@ -11,7 +12,7 @@ use darter_tracker::{Lease, Mark, PieceIndex, PieceRange};
 use super::Task;
 
 impl Task {
-    /// Asks the home to lend the whole, unless this node reads it already.
+    /// Requests a lease for the whole blob, unless this node is already reading it.
     pub(super) fn ask_for_whole(&mut self) {
         if self.origin.reads_whole() {
             return;
@@ -20,7 +21,7 @@ impl Task {
         self.link.register_again();
     }
 
-    /// Begins the response if the home has lent it. Without a lease somebody else reads it.
+    /// Starts the whole-blob run if the home granted it. Otherwise another member is reading it.
     pub(super) fn begin_whole(&mut self, leases: &[Lease], now: Instant) {
         let claimed = std::mem::take(&mut self.origin.claims_whole);
         if claimed
@@ -33,7 +34,7 @@ impl Task {
         }
     }
 
-    /// What a home is told of the runs that are open.
+    /// The open runs to list in a Register.
     pub(super) fn runs_to_tell(&self) -> Vec<PieceRange> {
         let all = PieceRange {
             first: PieceIndex(0),

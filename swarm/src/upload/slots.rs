@@ -1,51 +1,53 @@
-//! How many pieces leave at a time: as many as it takes to fill the uplink, and fewer where that is slower than the downlink.
+//! Adapts the number of upload slots: enough to fill the uplink, and fewer if it is slower than the
+//! downlink.
 //!
-//! The more pieces leave at a time on a slow way out, the longer each takes; and what waits in front of such a link delays what
-//! this node says and acknowledges, so that little comes to it either. In the lab two of 16 nodes with a quarter of the rate out
-//! (6 of 25 Mb/s), where round trips took 150 to 230 ms, were done after 1.24 to 1.44 times the bound, and after 1.12 to 1.13
-//! giving one at a time.
+//! On a slow uplink, more concurrent uploads make each one slower. The queue at that link also
+//! delays this node's requests and acknowledgements, which hurts its downloads. In the lab, two of
+//! 16 nodes had a quarter of the upload rate (6 of 25 Mb/s) and round trips of 150 to 230 ms. They
+//! finished after 1.24 to 1.44 times the bound, and after 1.12 to 1.13 with a single slot.
 //!
-//! In a pull of many, members give about as much as they get. Who gives half of that, though all slots are in use, has too many of
-//! them. Who gives somewhat less tries half of them, and keeps to that if no less leaves: what comes is no measure by itself, since
-//! it falls with a crowded way out, seen to a third. One more is tried from time to time, since with few slots it may also be
-//! the receivers that are slow.
+//! In a large swarm, members upload about as much as they download. A member that uploads half as
+//! much with all slots busy has too many slots. With a smaller shortfall, it tries half the slots
+//! and keeps that number if the upload rate holds. The download rate alone is no guide, since a
+//! congested uplink has been seen to cut it to a third. One more slot is probed periodically,
+//! because with few slots the receivers may be the bottleneck.
 
 use std::time::Duration;
 
 use crate::tuning::Tuning;
 
-/// Pieces after whose leaving the number is thought over. The slowest of them does not count: it may be its receiver that is slow.
+/// Uploads per evaluation. The slowest is ignored, since its receiver may be the cause.
 const SAMPLES: usize = 8;
 
-/// Who gives less than this part of what it gets tries fewer slots. In the lab members with equal links gave more, but for a few
-/// moments, and slow ones 0.3 to 0.7 of it.
+/// A member tries fewer slots if its ratio of upload to download is below this. In the lab, members
+/// with symmetric links were above it except for brief moments, and slow ones were at 0.3 to 0.7.
 const SHARE_MIN: f64 = 0.7;
 
-/// Most times that the number is thought over before another is tried. It doubles with each that proved worse.
+/// Limit on evaluations between two probes. The interval doubles after each failed probe.
 const PATIENCE_MAX: u32 = 8;
 
-/// The number of pieces that may leave at a time.
+/// The adaptive number of upload slots.
 #[derive(Debug)]
 pub(super) struct Slots {
     least: usize,
     most: usize,
     allowed: usize,
-    /// Pieces that began to leave before the number changed.
+    /// Uploads in progress that started before the last change.
     old: usize,
-    /// The bytes of those that began since and have left, and how long each took.
+    /// Duration and size of the completed uploads that started after it.
     left: Vec<(Duration, u32)>,
-    /// Times that the number was thought over since it changed.
+    /// Evaluations since the last change.
     kept: u32,
-    /// How many of them it takes until another is tried.
+    /// Evaluations until the next probe.
     patience: u32,
-    /// Whether more are to be tried next, and not fewer.
+    /// Whether the next probe tries more slots rather than fewer.
     more: bool,
-    /// While a number is tried, the one before, and how many bytes per second left with that.
+    /// During a probe, the previous number and its upload rate in bytes per second.
     before: Option<(usize, f64)>,
 }
 
 impl Slots {
-    /// As many as [`Tuning`] allows.
+    /// Starts at the maximum that [`Tuning`] allows.
     pub(super) fn new(tuning: &Tuning) -> Self {
         Self::between(tuning.uploads_min, tuning.uploads)
     }
@@ -64,12 +66,12 @@ impl Slots {
         }
     }
 
-    /// The most that there ever are.
+    /// The maximum number of slots.
     pub(super) fn most(&self) -> usize {
         self.most
     }
 
-    /// The number now.
+    /// The current number of slots.
     pub(super) fn allowed(&self) -> usize {
         self.allowed
     }
@@ -85,7 +87,7 @@ impl Slots {
             self.old -= 1;
             return;
         }
-        // Beside more than there are slots, since answers take long, each takes the longer.
+        // Correct for the extra uploads allowed for latency, which slow each one down.
         let took = took.mul_f64(self.allowed as f64 / of.max(self.allowed) as f64);
         self.left.push((took, bytes));
         if self.left.len() == SAMPLES {
@@ -98,7 +100,8 @@ impl Slots {
                     (time + *took, sum + u64::from(*bytes))
                 });
             self.left.clear();
-            // What leaves while all slots are in use. While some are not it is less, and there is no harm in that.
+            // The upload rate with all slots busy. With idle slots the real rate is lower, which is
+            // harmless.
             let gives = self.allowed as f64 * bytes as f64 / took.as_secs_f64().max(f64::EPSILON);
             let before = self.allowed;
             self.judge(gives, gives / gets.max(1) as f64);
@@ -108,12 +111,14 @@ impl Slots {
         }
     }
 
-    /// Thinks the number over: so many bytes leave per second, and they are this share of what comes.
+    /// Re-evaluates the number of slots. `gives` is the upload rate in bytes per second, and
+    /// `share` is its ratio to the download rate.
     fn judge(&mut self, gives: f64, share: f64) {
         if let Some((number, gave)) = self.before.take() {
-            // Halfway between what leaves if the link is full with either number, and what leaves if it is with neither.
+            // Halfway between the rates expected if both numbers saturate the link and if neither
+            // does.
             let worth = gave * (1.0 + self.allowed as f64 / number as f64) / 2.0;
-            // What proved better is gone on with, and what proved worse is followed by the opposite.
+            // Keep the direction after an improvement, and reverse it otherwise.
             self.more = (self.allowed > number) == (gives >= worth);
             if gives < worth {
                 self.patience = (self.patience * 2).min(PATIENCE_MAX);
@@ -126,7 +131,7 @@ impl Slots {
             return;
         }
         let fit = ((self.most as f64 * share).round() as usize).clamp(self.least, self.most);
-        // Unless it was seen that more brings more.
+        // Skip this if more slots have proved faster.
         if fit * 2 <= self.allowed && !self.more {
             return self.set(fit, share);
         }
@@ -149,7 +154,7 @@ impl Slots {
             slots = allowed,
             before = self.allowed,
             share,
-            "another number of pieces leaves at a time"
+            "upload slots changed"
         );
         self.allowed = allowed;
         self.kept = 0;
@@ -162,8 +167,8 @@ mod tests {
 
     const PIECE: u32 = 256 * 1024;
 
-    /// Gives so many pieces on a way out of so many pieces per second, to receivers that take so many each; others give it `gets`
-    /// pieces per second. Returns the numbers of slots, one for each piece.
+    /// Uploads `pieces` over an uplink of `out` pieces per second, to receivers that each take
+    /// `each`, while downloading `gets`. Returns the number of slots after each piece.
     fn give(slots: &mut Slots, pieces: usize, out: f64, each: f64, gets: f64) -> Vec<usize> {
         let one = |slots: &mut Slots| {
             let rate = each.min(out / slots.allowed() as f64);
@@ -192,7 +197,7 @@ mod tests {
 
     #[test]
     fn a_slow_way_out_is_left_to_few_pieces_at_a_time() {
-        // Also where so little comes for it that the node gives more than half as much.
+        // This also holds if downloads are so slow that the node uploads more than half as much.
         for (out, gets, least) in [
             (10.0, 40.0, 1),
             (10.0, 15.0, 1),
@@ -257,7 +262,7 @@ mod tests {
         assert_eq!(
             slots.allowed(),
             Tuning::DEFAULT.uploads,
-            "who gets nothing has no measure"
+            "without downloads there is no baseline"
         );
     }
 }

@@ -1,37 +1,37 @@
-//! How the calls to the present home stand that ask for pieces (PullPiece) and that tell of them (ReportPiece).
+//! The state of the PullPiece and ReportPiece calls to the current home.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use darter_tracker::{PieceIndex, PieceSource};
 
-/// PullPiece.
+/// The state of PullPiece calls.
 #[derive(Debug)]
 pub(in crate::task) struct Pulls {
-    /// When the one was sent that is not answered.
+    /// When the pending call was sent.
     pub(in crate::task) sent: Option<Instant>,
-    /// Whether that may be answered with a lease.
+    /// Whether the pending call may return a lease.
     pub(in crate::task) may_lend: bool,
-    /// The piece for which it says that a reader needs it at once.
+    /// The urgent piece of that call.
     pub(in crate::task) urgent: Option<PieceIndex>,
-    /// Such pieces for which the home has named peers, and when.
+    /// Urgent pieces for which the home has listed peers, with the time.
     told: BTreeMap<PieceIndex, Instant>,
-    /// When the last was sent, or the pull began.
+    /// When the last call was sent, or the pull started.
     pub(in crate::task) last: Instant,
-    /// When the next is sent.
+    /// When the next call is due.
     pub(in crate::task) next: Instant,
-    /// Only the node-wide limit of runs stops this task from asking for a lease.
+    /// Whether only the node-wide run limit stops this task from requesting a lease.
     pub(in crate::task) held_back: bool,
 }
 
-/// ReportPiece.
+/// The state of ReportPiece calls.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    /// When the one was sent that is not answered.
+    /// When the pending call was sent.
     pub(super) sent: Option<Instant>,
-    /// What has come and was not reported yet.
+    /// Pieces that have not been reported yet.
     pub(super) pieces: Vec<PieceIndex>,
-    /// Whether it is to be reported though no lease wants renewal.
+    /// Whether a report is due even if no lease needs renewal.
     pub(super) due: bool,
 }
 
@@ -48,7 +48,7 @@ impl Pulls {
         }
     }
 
-    /// The home names peers; that may answer what it was asked for as urgent.
+    /// Records the sources that the home has listed, in case they cover the urgent piece.
     pub(in crate::task) fn names_peers(
         &mut self,
         sources: &[PieceSource],
@@ -65,7 +65,7 @@ impl Pulls {
         }
     }
 
-    /// Whether the home has named peers for `piece` less than `pause` ago.
+    /// Whether the home listed peers for `piece` less than `pause` ago.
     pub(in crate::task) fn told_of(
         &self,
         piece: PieceIndex,
@@ -77,7 +77,7 @@ impl Pulls {
             .is_some_and(|at| now.saturating_duration_since(*at) < pause)
     }
 
-    /// There is another home, which has told nothing.
+    /// Resets the state after a change of home.
     pub(in crate::task) fn forget_answers(&mut self) {
         self.sent = None;
         self.told.clear();

@@ -1,4 +1,4 @@
-//! When runs begin, read on and end.
+//! Starts, continues and ends runs.
 
 use std::time::Instant;
 
@@ -9,15 +9,15 @@ use crate::home::lease::LEAD;
 use crate::times;
 use crate::upload::Unshared;
 
-/// Who has no more neighbours than this may read several runs at a time.
+/// A task with at most this many neighbours may read several runs concurrently.
 const NEIGHBOURS_FEW: usize = 1;
 
 impl Task {
-    /// Begins what a home has lent; tells when to ask for more.
+    /// Starts the run of a new lease and returns when to request the next.
     pub(in crate::task) fn lent(&mut self, home: NodeId, lease: Lease, now: Instant) -> Instant {
         let lent = Some((home, lease.id));
         if self.origin.whole_only() {
-            // Whoever read it before does so no longer.
+            // The previous reader of the whole blob has stopped.
             self.ask_for_whole();
             return now;
         }
@@ -35,7 +35,8 @@ impl Task {
         now
     }
 
-    /// A piece has come: who is alone with the task, or nearly, may ask for the next run at once, or for more of them.
+    /// Handles a fetched piece. A task that is alone or nearly alone may request its next run
+    /// immediately, or additional runs.
     pub(in crate::task) fn widen(&mut self, piece: PieceIndex, now: Instant) {
         if self.neighbours.len() <= NEIGHBOURS_FEW {
             let (bytes, open) = (self.geometry.piece_length(piece), self.origin.open());
@@ -46,7 +47,7 @@ impl Task {
         }
     }
 
-    /// Lets runs read on, drops the dead ones, forgets the finished ones.
+    /// Grants read credit to runs, and drops dead and finished ones.
     pub(in crate::task) fn drive_origin(&mut self, now: Instant) {
         self.drop_dead_runs(now);
         self.forget_passed(now);
@@ -58,8 +59,8 @@ impl Task {
                 && run.next + run.credit < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {
-                // What was begun without a lease goes on only while there is nobody to get one from, whoever reads it:
-                // what it covers is asked of nobody else.
+                // A run without a lease continues only while no home responds. This holds
+                // regardless of readers, since its pieces are not requested from any peer.
                 if run.lease.is_none() && !home_silent {
                     run.alive = now;
                     break;
@@ -72,7 +73,7 @@ impl Task {
         let actions = &mut self.actions;
         self.origin.runs.retain(|id, run| {
             let finished = run.next >= run.pieces.end();
-            // A former home is not reported to.
+            // A former home gets no reports.
             let reported = !run.fresh || run.lease.is_none_or(|(to, _)| Some(to) != home);
             if finished && run.cut {
                 run.cut = false;
@@ -82,8 +83,8 @@ impl Task {
         });
     }
 
-    /// What this node has from before or from the registry and nobody else has, as far as it knows, the first [`Unshared::PIECES_MAX`] of it: to be named to
-    /// those who are offered turns.
+    /// Returns up to [`Unshared::PIECES_MAX`] pieces that only this node is known to have, whether
+    /// fetched or held earlier. They are suggested to peers along with their turns.
     pub fn unshared(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
         self.origin
             .unshared
