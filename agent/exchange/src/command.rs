@@ -214,7 +214,12 @@ impl Commander {
             Ok::<_, NetError>(last)
         };
         exchange.await.unwrap_or_else(|error| {
-            tracing::debug!(member = %member.peer, %error, ?command, "a member did not carry out a command");
+            tracing::debug!(
+                member = %member.peer,
+                %error,
+                ?command,
+                "a member failed to run a command"
+            );
             Some(CommandReply::Failed)
         })
     }
@@ -244,7 +249,7 @@ pub(crate) async fn obey(
     store: &Arc<Store>,
     stream: &mut Stream,
 ) -> Result<(), NetError> {
-    tracing::info!(%peer, ?command, "an operator's command has come from another member");
+    tracing::info!(%peer, ?command, "received an operator's command from another member");
     let mut work = pin!(carry_out(command, flights, store));
     loop {
         match tokio::time::timeout(WORKING_EVERY, &mut work).await {
@@ -389,7 +394,11 @@ mod tests {
             };
             let task = (TaskId::blob(Digest::Sha256([7; 32])), 1);
             let report = tokio::select! {
-                report = commander.fetch(vec![then, now], std::slice::from_ref(&task), || {}) => report,
+                report = commander.fetch(
+                    vec![then, now],
+                    std::slice::from_ref(&task),
+                    || {},
+                ) => report,
                 () = answer_then => unreachable!(),
                 () = answer_now => unreachable!(),
             };

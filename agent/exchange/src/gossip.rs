@@ -88,10 +88,10 @@ pub enum GossipError {
         source: io::Error,
     },
     /// The advertised address cannot receive packets. This is a configuration error.
-    #[error("{0} is not an address that others can reach this node at")]
+    #[error("{0} is not an address at which other members can reach this node")]
     Advertise(IpAddr),
     /// The system's random number generator failed.
-    #[error("the system gives no random numbers")]
+    #[error("the system's random number generator failed")]
     Randomness,
     /// The crypto library failed.
     #[error(transparent)]
@@ -148,7 +148,11 @@ impl Gossip {
         let rng = StdRng::try_from_rng(&mut SysRng).map_err(|_| GossipError::Randomness)?;
         let key = format!("{:08x}", u32::from_be_bytes(keys.sending().0));
         let membership = Membership::new(me, keys, node, rng)?;
-        tracing::info!(listen = %local, key, "gossip runs; nodes of one cluster have the same key here");
+        tracing::info!(
+            listen = %local,
+            key,
+            "gossip started; all nodes of a cluster show the same key"
+        );
         metrics.members.set(1);
         let (roster_sender, roster) = watch::channel(Arc::new(membership.roster()));
         let (wishes, wish_receiver) = mpsc::channel(WISHES_MAX);
@@ -292,7 +296,7 @@ impl Gossip {
             }
         };
         if tokio::time::timeout(LEAVE_TIMEOUT, farewell).await.is_err() {
-            tracing::warn!("the others may not have heard that this node leaves");
+            tracing::warn!("other members may not have been notified that this node is leaving");
         }
     }
 }

@@ -14,13 +14,13 @@ pub enum PeerError {
     #[error("the peer is busy")]
     Busy,
     /// The peer declined the session: it has enough sessions, or is opening one itself.
-    #[error("the peer wants no session")]
+    #[error("the peer declined the session")]
     Declined,
     /// The peer does not have the piece that it offered.
     #[error("the peer does not have the piece")]
     NotHeld,
     /// The response does not match the request, or has no valid signature. Nothing was stored.
-    #[error("the peer sent something wrong: {0}")]
+    #[error("the peer sent an invalid response: {0}")]
     Wrong(&'static str),
     /// The peer was unreachable, or the stream broke.
     #[error("the peer cannot be reached")]
@@ -141,7 +141,7 @@ pub async fn piece(
     let proof = loop {
         match stream.receive::<PieceReply>().await? {
             Some(PieceReply::Piece { proof, length }) if length == expected => break proof,
-            Some(PieceReply::Piece { .. }) => return Err(PeerError::Wrong("another length")),
+            Some(PieceReply::Piece { .. }) => return Err(PeerError::Wrong("wrong length")),
             Some(PieceReply::Busy) => return Err(PeerError::Busy),
             Some(PieceReply::NotHeld) => return Err(PeerError::NotHeld),
             // This may repeat until the core's deadline for the piece.
@@ -150,7 +150,7 @@ pub async fn piece(
         }
     };
     verify_piece(keys, &task, &geometry, piece, &proof)
-        .map_err(|_| PeerError::Wrong("nobody vouches for it"))?;
+        .map_err(|_| PeerError::Wrong("no valid signature"))?;
     let bytes = stream.receive_bytes(expected as usize).await?;
     // Signals to the peer at once that the whole piece has arrived.
     drop(stream);

@@ -123,7 +123,7 @@ impl Client {
 pub enum PullError {
     /// The swarm cannot handle the blob: it is empty or has too many pieces. Pass the request
     /// through.
-    #[error("the blob is not for the swarm: {reason}")]
+    #[error("the swarm cannot handle the blob: {reason}")]
     Unsuited {
         /// The reason it is unsuitable.
         reason: String,
@@ -136,7 +136,7 @@ pub enum PullError {
     #[error("the registry does not serve ranges")]
     NoRange,
     /// Neither the registry nor a peer has delivered for a long time. A later retry may succeed.
-    #[error("nobody delivers: {reason}")]
+    #[error("no source delivers: {reason}")]
     Unavailable {
         /// The most recent failure.
         reason: String,
@@ -158,7 +158,7 @@ pub enum PullError {
         reason: String,
     },
     /// The pull ended for lack of clients just as this one arrived. Start it again.
-    #[error("the pull had just come to rest")]
+    #[error("the pull had just ended for lack of clients")]
     Resting,
     /// The agent is stopping.
     #[error("the agent is stopping")]

@@ -113,7 +113,7 @@ impl Blob {
                 .filter(|(piece, _)| held.contains(*piece))
                 .collect(),
             Err(error) => {
-                tracing::debug!(task = %self.task, %error, "who vouches for a blob cannot be read");
+                tracing::debug!(task = %self.task, %error, "the proofs of a blob cannot be read");
                 Vec::new()
             }
         }

@@ -265,7 +265,7 @@ impl Store {
 pub(super) fn recover(context: &Arc<Context>, index: &mut BTreeMap<TaskId, Arc<Blob>>) {
     let directory = &context.directory;
     let journals = listing::borrowed(directory).unwrap_or_else(|error| {
-        tracing::warn!(%error, "the blobs of the container runtime are read anew");
+        tracing::warn!(%error, "the blobs of the container runtime will be read again");
         Vec::new()
     });
     for digest in journals {

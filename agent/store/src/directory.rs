@@ -52,11 +52,11 @@ pub(super) const ALGORITHMS: [&str; 2] = ["sha256", "sha512"];
 
 /// The message for a link or file where a directory is expected.
 const NO_DIRECTORY: &str =
-    "is a symbolic link or not a directory: name the directory itself in cache.dir";
+    "is a symbolic link or not a directory: set cache.dir to the directory itself";
 
 /// The message for a directory that another process has locked.
 const IN_USE: &str =
-    "is in use by another process: end that one, or give this one a cache.dir of its own";
+    "is in use by another process: stop that process, or use a different cache.dir";
 
 /// A file that is created and removed to test whether the disk is writable.
 const PROBE: &str = "probe";
@@ -159,7 +159,10 @@ impl Directory {
     pub(super) fn is_there(&self) -> bool {
         let Ok(root) = self.root() else { return false };
         let stats = (rustix::fs::fstat(&root), rustix::fs::lstat(&self.path));
-        matches!(stats, (Ok(open), Ok(there)) if (open.st_dev, open.st_ino) == (there.st_dev, there.st_ino))
+        matches!(
+            stats,
+            (Ok(open), Ok(there)) if (open.st_dev, open.st_ino) == (there.st_dev, there.st_ino)
+        )
     }
 
     /// Recreates missing subdirectories and checks that a non-empty file can be written.
@@ -233,7 +236,7 @@ impl Directory {
     }
 
     fn lent(&self, digest: &Digest) -> io::Result<PathBuf> {
-        let nobody = || io::Error::new(io::ErrorKind::NotFound, "no runtime lends its blobs");
+        let nobody = || io::Error::new(io::ErrorKind::NotFound, "no container runtime is set");
         Ok(self
             .runtime()
             .ok_or_else(nobody)?
@@ -412,7 +415,8 @@ fn checked(opened: rustix::io::Result<OwnedFd>, path: &Path) -> Result<OwnedFd, 
     let us = rustix::process::geteuid().as_raw();
     if stat.st_uid != us {
         let reason = format!(
-            "belongs to another user ({}, and the agent runs as {us}): chown -R {us} it, or remove it, since it holds nothing but a cache",
+            "belongs to another user ({}, and the agent runs as {us}): chown -R {us} it, or remove \
+             it, since it holds only a cache",
             stat.st_uid
         );
         return Err(refused(path, reason));
@@ -457,7 +461,7 @@ fn regular(opened: rustix::io::Result<OwnedFd>) -> io::Result<File> {
     let other = || {
         io::Error::new(
             io::ErrorKind::NotFound,
-            "there is something else in the file's place",
+            "the path is not a regular file",
         )
     };
     let file = match opened {

@@ -21,7 +21,7 @@ pub enum StoreError {
     },
     /// The blob does not fit within the limits, or the disk is full. Stored blobs are not affected.
     /// Stream without the cache. A later retry may succeed.
-    #[error("no room in the cache for {bytes} bytes: {reason}")]
+    #[error("no space in the cache for {bytes} bytes: {reason}")]
     Full {
         /// The number of bytes that did not fit.
         bytes: u64,
@@ -79,7 +79,7 @@ pub enum StoreError {
     /// The bytes that a reader streamed early differ from the stored piece. The registry or the
     /// piece's final sender is at fault. Nothing changed. The reader's bytes are unusable, so start
     /// again from the beginning.
-    #[error("a piece is not what has come of it before")]
+    #[error("a stored piece differs from the bytes already streamed")]
     Differs,
     /// Every piece matched its proof, but the blob does not match its digest. A signer is at fault.
     /// The blob is not served. Discard it and fetch it again.
@@ -117,7 +117,7 @@ impl StoreError {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 let reason = format!(
-                    "{}: {error}; free some space there, or give cache.dir another disk",
+                    "{}: {error}; free some space there, or move cache.dir to another disk",
                     path.display()
                 );
                 Self::Full { bytes, reason }
@@ -150,13 +150,14 @@ impl StoreError {
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => {
-            "; the kernel's log says why the disk is read-only, and under systemd ReadWritePaths= has to name it"
+            "; the kernel log shows why the disk is read-only; under systemd, ReadWritePaths= must \
+             list the directory"
         }
         io::ErrorKind::PermissionDenied => {
-            "; the directory has to be the agent's own, with mode 0700"
+            "; the directory must belong to the agent's user and have mode 0700"
         }
         io::ErrorKind::NotFound => {
-            "; make the directory again, or restart the agent where it may not do so itself"
+            "; recreate the directory, or restart the agent if it lacks permission to do so itself"
         }
         _ => "",
     }

@@ -342,14 +342,19 @@ mod tests {
             wanted in 0..150u64, free in 0..300u64,
         ) {
             let cache: Vec<_> =
-                cache.into_iter().zip(0u8..).map(|((bytes, idle, used), id)| blob(id, bytes, idle, used)).collect();
+                cache.into_iter()
+                    .zip(0u8..)
+                    .map(|((bytes, idle, used), id)| blob(id, bytes, idle, used))
+                    .collect();
             let fits = |gone: &[TaskId]| {
-                let (out, stay): (Vec<Candidate>, Vec<Candidate>) = cache.iter().copied().partition(|blob| gone.contains(&blob.task));
+                let (out, stay): (Vec<Candidate>, Vec<Candidate>) =
+                    cache.iter().copied().partition(|blob| gone.contains(&blob.task));
                 let freed: u64 = out.iter().map(|blob| blob.bytes).sum();
                 let kept: u64 = stay.iter().map(|blob| blob.bytes).sum();
                 kept + wanted <= LIMITS.max_bytes && free + freed >= LIMITS.min_free_bytes + wanted
             };
-            let evictable: Vec<_> = cache.iter().filter(|blob| !blob.in_use).map(|blob| blob.task).collect();
+            let evictable: Vec<_> =
+                cache.iter().filter(|blob| !blob.in_use).map(|blob| blob.task).collect();
             match room_for(wanted, cache.clone(), &LIMITS, free) {
                 Some(gone) => {
                     prop_assert!(fits(&gone));

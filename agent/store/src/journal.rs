@@ -226,7 +226,10 @@ mod tests {
 
             let length = HEADER_BYTES + ((bytes.len() - HEADER_BYTES) as f64 * keep) as usize;
             let survivors = (length - HEADER_BYTES) / RECORD_BYTES;
-            prop_assert_eq!(read_records(&task, &geometry, &bytes[..length]), whole[..survivors].to_vec());
+            prop_assert_eq!(
+                read_records(&task, &geometry, &bytes[..length]),
+                whole[..survivors].to_vec()
+            );
 
             let at = HEADER_BYTES + flip.index(bytes.len() - HEADER_BYTES);
             bytes[at] ^= 0x10;

@@ -466,7 +466,8 @@ impl Store {
             ..
         } = limits;
         let reason = format!(
-            "cache.max_size is {}; {} are free on the disk of {}, of which cache.min_free leaves {} to others",
+            "cache.max_size is {}; {} are free on the disk of {}, of which cache.min_free leaves \
+             {} to others",
             Size(max_bytes),
             Size(free_bytes),
             self.context.directory.path().display(),
@@ -534,7 +535,7 @@ impl Store {
                 .open_pair(place, task.digest())
                 .and_then(|(_, journal)| journal.set_modified(SystemTime::now()));
             if let Err(error) = noted {
-                tracing::debug!(%task, %error, "the use of a blob could not be noted");
+                tracing::debug!(%task, %error, "the use of a blob could not be recorded");
             }
         }
     }

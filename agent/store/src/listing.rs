@@ -104,7 +104,7 @@ fn files(folder: &Path, algorithm: &str, suffix: &str) -> io::Result<Vec<(Digest
             .map_or((&*name, false), |hex| (hex, true));
         match format!("{algorithm}:{hex}").parse() {
             Ok(digest) if entry.file_type()?.is_file() => found.push((digest, has_suffix)),
-            _ => tracing::debug!(path = %entry.path().display(), "this is no blob's file"),
+            _ => tracing::debug!(path = %entry.path().display(), "ignoring an unknown file"),
         }
     }
     Ok(found)

@@ -98,7 +98,11 @@ fn publish(blob: &Blob, files: &Files) {
         synced.and_then(|()| relocate(blob, Outcome::Complete, Place::Partial, Place::Blobs))
     {
         // The blob is served from `partial/`. After a restart it is hashed and published again.
-        tracing::warn!(task = %blob.task(), %error, "a blob that matched its digest could not be published");
+        tracing::warn!(
+            task = %blob.task(),
+            %error,
+            "a blob that matched its digest could not be published"
+        );
     }
 }
 
@@ -129,7 +133,7 @@ fn relocate(blob: &Blob, wanted: Outcome, from: Place, to: Place) -> std::io::Re
 /// Returns `false` if the bytes have changed since they were hashed, so hashing must start over.
 pub(super) fn poison(blob: &Arc<Blob>, files: &Files, generation: u64) -> bool {
     let proofs = files.proofs().unwrap_or_else(|error| {
-        tracing::warn!(task = %blob.task(), %error, "who signed a poisoned blob cannot be read");
+        tracing::warn!(task = %blob.task(), %error, "the proofs of a poisoned blob cannot be read");
         Vec::new()
     });
     // A caller that sees the outcome may recreate the blob, but must wait until the file names are
@@ -170,13 +174,21 @@ pub(super) fn lose(blob: &Blob, files: &Files, piece: PieceIndex) {
         return;
     }
     blob.context.memory.forget(blob.id, piece);
-    tracing::warn!(task = %blob.task(), piece = piece.0, "a piece of the cache has rotted and is dropped");
+    tracing::warn!(
+        task = %blob.task(),
+        piece = piece.0,
+        "a cached piece is corrupt and was dropped"
+    );
     if let Err(error) = files.forget(piece) {
         // The record still does not match the bytes, so the corruption will be detected again.
         tracing::warn!(task = %blob.task(), %error, "the journal of a blob cannot be written");
     }
     if let Err(error) = demote(blob) {
-        tracing::warn!(task = %blob.task(), %error, "a rotten blob could not be taken back and is dropped");
+        tracing::warn!(
+            task = %blob.task(),
+            %error,
+            "a corrupt blob could not be unpublished and was dropped"
+        );
         blob.vanish();
     }
 }
@@ -184,7 +196,7 @@ pub(super) fn lose(blob: &Blob, files: &Files, piece: PieceIndex) {
 fn demote(blob: &Blob) -> std::io::Result<()> {
     if blob.is_borrowed() {
         return Err(std::io::Error::other(
-            "its bytes are the container runtime's",
+            "its bytes belong to the container runtime",
         ));
     }
     relocate(blob, Outcome::Incomplete, Place::Blobs, Place::Partial)

@@ -70,7 +70,7 @@ pub(super) fn recover(context: &Arc<Context>) -> Result<BTreeMap<TaskId, Arc<Blo
             Ok(Some(blob)) => kept.push(blob),
             Ok(None) => {}
             // One unreadable blob does not affect the others.
-            Err(error) => tracing::warn!(%digest, %error, "a blob of the cache is left out"),
+            Err(error) => tracing::warn!(%digest, %error, "skipping a cached blob"),
         }
     }
     // Measure idle time from the newest use of any blob, so that neither downtime nor a clock jump
@@ -164,7 +164,7 @@ fn partial(directory: &Directory, digest: Digest, deadline: Instant) -> io::Resu
     };
     let used = files.used()?;
     if let Err(error) = files.allocate() {
-        tracing::warn!(%digest, %error, "the rest of a partial blob has no room on the disk");
+        tracing::warn!(%digest, %error, "no disk space for the rest of a partial blob");
     }
     let mut held = Bitmap::new(files.geometry.pieces());
     let mut dropped = 0_u32;
@@ -177,7 +177,7 @@ fn partial(directory: &Directory, digest: Digest, deadline: Instant) -> io::Resu
         }
     }
     if dropped > 0 {
-        tracing::warn!(%digest, pieces = dropped, "pieces did not survive on the disk");
+        tracing::warn!(%digest, pieces = dropped, "dropped pieces that were corrupt on disk");
     }
     if held.is_empty() {
         return Ok(None);

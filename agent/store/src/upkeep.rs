@@ -55,8 +55,9 @@ impl Store {
         let crowded = crowded.map(|free| {
             let path = self.context.directory.path().display();
             format!(
-                "no image is kept longer than it is pulled: {} are free on the disk of {path}, and cache.min_free leaves {} to \
-                 others: free some space there, or lower cache.min_free",
+                "no image is kept longer than it is pulled: {} are free on the disk of {path}, and \
+                 cache.min_free leaves {} to others: free some space there, or lower \
+                 cache.min_free",
                 Size(free),
                 Size(min_free_bytes)
             )
@@ -113,7 +114,7 @@ impl Store {
         }
         match crowded {
             Some(reason) => tracing::warn!("{reason}"),
-            None => tracing::info!("the cache has room again"),
+            None => tracing::info!("the cache has space again"),
         }
     }
 

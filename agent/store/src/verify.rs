@@ -346,7 +346,7 @@ pub(super) fn kick(blob: &Arc<Blob>) {
             .spawn_blocking(move || match hashed.files() {
                 Ok(files) => run_along(&hashed, &files),
                 Err(error) => {
-                    tracing::debug!(task = %hashed.task(), %error, "a blob is not hashed")
+                    tracing::debug!(task = %hashed.task(), %error, "a blob could not be hashed")
                 }
             }),
     );

@@ -42,7 +42,7 @@ pub enum NetError {
     },
     /// This node's key is unusable for TLS, which is a bug in the agent. Nothing was started or
     /// sent.
-    #[error("the agent cannot prove who it is")]
+    #[error("the agent cannot prove its identity")]
     Certify(#[from] CertifyError),
     /// The handshake timed out, or the address is unreachable. Try another peer, because an early
     /// retry takes just as long.
@@ -69,7 +69,7 @@ pub enum NetError {
     #[error("the peer closed the connection")]
     ClosedByPeer,
     /// The peer aborted this stream. Other streams are not affected.
-    #[error("the peer gave up the stream")]
+    #[error("the peer aborted the stream")]
     Abandoned,
     /// The stream ended inside a frame or a piece. The peer is at fault, and the partial data is
     /// dropped.
@@ -93,7 +93,7 @@ pub enum NetError {
     #[error("a frame does not decode")]
     Malformed,
     /// The peer violated the transport protocol. Try another peer.
-    #[error("the peer broke the protocol")]
+    #[error("the peer violated the protocol")]
     Protocol,
     /// The caller sent data after finishing the stream. Nothing was sent.
     #[error("the stream has been finished")]

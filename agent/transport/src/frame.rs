@@ -247,7 +247,8 @@ impl Receiver {
         decode(&self.partial.split()).map(Some)
     }
 
-    /// Receives exactly `len` raw bytes, at most one piece. A cancelled call must be repeated with the same `len`.
+    /// Receives exactly `len` raw bytes, at most one piece. A cancelled call must be repeated with
+    /// the same `len`.
     ///
     /// # Errors
     /// [`NetError::PieceTooLong`] with nothing read, [`NetError::Truncated`], or a connection

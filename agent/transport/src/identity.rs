@@ -46,7 +46,7 @@ pub enum Refusal {
     #[error("the certificate's key is not an Ed25519 key")]
     KeyType,
     /// The membership extension is missing or malformed.
-    #[error("the certificate says nothing of membership")]
+    #[error("the certificate has no valid membership extension")]
     NoMembership,
     /// Its tag was not made with a secret of this cluster for this key and epoch.
     #[error("the certificate's bearer is not a member of the cluster")]

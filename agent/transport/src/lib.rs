@@ -256,7 +256,7 @@ impl Transport {
             tcp::Failure::Remembered => TcpFallback::Remembered,
             tcp::Failure::Ending => return Err(NetError::Closed),
         };
-        tracing::debug!(peer = %peer.addr, ?reason, "a stream goes over QUIC instead of TCP");
+        tracing::debug!(peer = %peer.addr, ?reason, "a stream falls back from TCP to QUIC");
         self.shared.metrics.tcp_fallback(reason);
         self.open_quic(peer).await
     }

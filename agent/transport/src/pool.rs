@@ -185,8 +185,8 @@ impl Pool {
         match shaken {
             Ok(Ok(connection)) => self.accepted(remote, connection),
             Ok(Err(error)) if is_refusal(&error) => self.refusals.note(remote, &error),
-            Ok(Err(error)) => debug!(%remote, %error, "an incoming connection was not made"),
-            Err(panic) => debug!(%panic, "a handshake was lost"),
+            Ok(Err(error)) => debug!(%remote, %error, "an incoming connection failed"),
+            Err(panic) => debug!(%panic, "a handshake task failed"),
         }
     }
 
@@ -356,7 +356,7 @@ impl Pool {
             .await
             .is_err()
         {
-            debug!("some peers did not hear that this agent ends");
+            debug!("some peers may not have been notified that this agent is stopping");
         }
     }
 }

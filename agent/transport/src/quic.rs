@@ -190,7 +190,7 @@ fn socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
                 what,
                 bytes,
                 wanted = SOCKET_BUFFER_BYTES,
-                "the UDP buffer is smaller than wanted"
+                "the UDP buffer is smaller than requested"
             ),
             Err(error) => debug!(what, %error, "the UDP buffer cannot be set"),
         }

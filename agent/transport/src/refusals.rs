@@ -32,7 +32,11 @@ impl Refusals {
     pub(super) fn note(&mut self, remote: IpAddr, reason: &dyn std::fmt::Display) {
         self.metrics.peers_refused.inc();
         if self.is_due(remote, Instant::now()) {
-            warn!(%remote, %reason, "a peer is outside the cluster, or is not the one that was expected");
+            warn!(
+                %remote,
+                %reason,
+                "a peer is outside the cluster, or is not the one that was expected"
+            );
         }
     }
 

@@ -71,11 +71,13 @@ impl fmt::Display for Alone {
             let (ip, port) = (self.own.ip(), self.own.port());
             write!(
                 f,
-                ". Look whether the others reach this node at {ip}, the address that it tells them (node.advertise), "
+                ". Check that other members can reach this node at its advertised address {ip} \
+                 (node.advertise), "
             )?;
             write!(
                 f,
-                "whether firewalls let {port}/udp through, and whether secret_file and node.cluster are the same on all nodes"
+                "that firewalls allow {port}/udp, and that secret_file and node.cluster are the \
+                 same on all nodes"
             )?;
         }
         Ok(())
@@ -224,7 +226,8 @@ mod tests {
             own: ([10, 0, 2, 15], 8002).into(),
         };
         let text = alone.to_string();
-        let begin = "no member has answered: asked 10.78.0.1:8002, 10.78.0.2:8002 (UDP); this node pulls alone. ";
+        let begin = "no member has answered: asked 10.78.0.1:8002, 10.78.0.2:8002 (UDP); this node \
+            pulls alone. ";
         assert!(text.starts_with(begin), "{text}");
         assert!(
             [
@@ -250,7 +253,8 @@ mod tests {
             silent: vec!["the file /etc/darter/peers".to_owned()],
             ..alone
         };
-        let text = "no other member is known; discovery gets no address from the file /etc/darter/peers; this node pulls alone";
+        let text = "no other member is known; discovery gets no address from the file \
+            /etc/darter/peers; this node pulls alone";
         assert_eq!(alone.to_string(), text);
         assert!(alone.is_amiss());
         assert!(

@@ -231,7 +231,11 @@ impl Driver {
             .take(NAMED_MAX);
         let present = self.parts.membership.me().gossip.ip();
         if let Some(ip) = alone::address(present, heard.filter_map(route::known_by)) {
-            tracing::info!(%ip, instead_of = %present, "others are told the address that the seeds are reached from");
+            tracing::info!(
+                %ip,
+                instead_of = %present,
+                "advertising the address from which the seeds are reached"
+            );
             self.parts.membership.set_address(ip, now());
         }
     }
@@ -272,7 +276,12 @@ impl Driver {
                 let count = std::mem::take(&mut self.foreign_count);
                 self.foreign_logged = Some(now);
                 let own = &self.parts.key;
-                tracing::warn!(%from, count, "gossip of another cluster, or under another secret: {reason}, this node's is {own}");
+                tracing::warn!(
+                    %from,
+                    count,
+                    "gossip of another cluster, or under another secret: {reason}, this node's is \
+                     {own}"
+                );
             }
         }
     }
@@ -362,8 +371,8 @@ impl Driver {
                 Some(ahead) => tracing::warn!(
                     epoch,
                     ahead_s = ahead.as_secs(),
-                    "others know this address from a start with a later clock: this host's clock was ahead then, or is \
-                         behind now; joining again"
+                    "members know this address with a later start time: this host's clock was \
+                     ahead then, or is behind now; joining again"
                 ),
                 None => {
                     tracing::warn!(

@@ -129,7 +129,12 @@ async fn run_home(
                     let now = Instant::now();
                     (next, called) = (next.min(now + times::PULSE), true);
                     if let Call::Register(request) = &call {
-                        let mut knowledge = Knowledge { store: &store, gossip: gossip.as_deref(), lost, asked: &mut asked };
+                        let mut knowledge = Knowledge {
+                            store: &store,
+                            gossip: gossip.as_deref(),
+                            lost,
+                            asked: &mut asked,
+                        };
                         knowledge.teach(&mut home, request, now);
                     }
                     // The caller may have given up.
@@ -138,7 +143,9 @@ async fn run_home(
                 }
                 None => return,
             },
-            (from, news) = Bridge::answered(bridge.as_mut()) => home.handle_news(from, news, Instant::now()),
+            (from, news) = Bridge::answered(bridge.as_mut()) => {
+                home.handle_news(from, news, Instant::now())
+            }
             Some(event) = next_event(&mut events) => {
                 match event {
                     MembershipEvent::Down(node) => {
@@ -156,7 +163,8 @@ async fn run_home(
             }
             () = tokio::time::sleep_until(next.into()) => {
                 let now = Instant::now();
-                let received = |member| transport.as_ref().map_or(0, |transport| transport.received(member));
+                let received =
+                    |member| transport.as_ref().map_or(0, |transport| transport.received(member));
                 let watched = home.watched(now);
                 let calls = std::mem::take(&mut lock(&pulse).calls) | std::mem::take(&mut called);
                 let rests = watched.is_empty() && !calls;
@@ -170,7 +178,11 @@ async fn run_home(
             Some(roster) = roster_change(&mut roster) => {
                 home.set_cluster_size(roster.members.len() + 1);
                 let all = roster.members.values().chain([&roster.me]);
-                home.set_zones(all.filter(|member| member.zone != 0).map(|member| (member.id, member.zone)).collect());
+                home.set_zones(
+                    all.filter(|member| member.zone != 0)
+                        .map(|member| (member.id, member.zone))
+                        .collect(),
+                );
             }
         }
     }
@@ -285,7 +297,7 @@ impl Knowledge<'_> {
         let seeks = request.geometry.is_some() && !Mark::Whole.is_on(&request.runs);
         if seeks && own.is_none() && !whole && recovering && !asked {
             self.asked.put(task, now);
-            tracing::debug!(%task, "everybody is asked who holds it");
+            tracing::debug!(%task, "querying the cluster for holders");
             gossip.publish(EventBody::Recover { task: Some(task) });
         }
     }

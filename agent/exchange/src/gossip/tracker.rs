@@ -155,8 +155,8 @@ impl GossipTracker {
             self.metrics.isolations.inc();
             tracing::warn!(
                 others,
-                "isolated: no member answers this node, the registry alone is asked for a while; look whether firewalls let \
-                 port {port} through, tcp and udp"
+                "isolated: no member answers this node, so only the registry is used for a while; \
+                 check that firewalls let port {port} through, tcp and udp"
             );
         }
     }
@@ -260,7 +260,7 @@ impl GossipTracker {
 
     async fn call_peer(&self, node: NodeId, call: Call) -> Result<Reply, String> {
         let (transport, _) = self.peers.as_ref().ok_or("this agent has no peers")?;
-        let peer = self.peer(node).ok_or("gossip does not know it")?;
+        let peer = self.peer(node).ok_or("it is not a known member")?;
         let exchange = async {
             let mut stream = transport.open(peer).await?;
             stream.send_last(&Open::Call(call)).await?;
@@ -307,7 +307,7 @@ impl Drop for Verdict<'_> {
 /// Returns the error for a reply that does not match the call.
 fn confused<T>() -> Result<T, TrackerError> {
     Err(TrackerError::Unreachable {
-        reason: "the answer does not fit the call".to_owned(),
+        reason: "the reply does not match the call".to_owned(),
     })
 }
 

@@ -66,8 +66,8 @@ impl fmt::Display for Reason {
             Self::HomeSilent => "its home was silent",
             Self::Alone => "no other member is known",
             Self::Isolated => "no member answers this node",
-            Self::CutDifferently => "others cut it differently: piece_size differs",
-            Self::Distrusted => "what peers gave before did not match its digest",
+            Self::CutDifferently => "other members use a different piece_size",
+            Self::Distrusted => "earlier data from peers did not match its digest",
         })
     }
 }

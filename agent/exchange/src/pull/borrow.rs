@@ -80,8 +80,8 @@ impl Borrowing {
             .filter(|trouble| self.trouble.as_ref() != Some(*trouble))
         {
             tracing::warn!(
-                "peers do not get all that the container runtime keeps: {trouble}; the agent's user has to be able to read \
-                 cache.runtime_blobs"
+                "some blobs of the container runtime cannot be shared: {trouble}; the agent's user \
+                 has to be able to read cache.runtime_blobs"
             );
         }
         self.trouble = trouble;
@@ -120,7 +120,7 @@ impl Borrowing {
                 false
             }
             Err(error) => {
-                tracing::warn!(%task, %error, "a blob of the container runtime is not given to others");
+                tracing::warn!(%task, %error, "a blob of the container runtime cannot be shared");
                 self.refused.insert(task);
                 false
             }

@@ -94,7 +94,13 @@ pub(super) async fn take(
             flight.inflow.limit.count(length);
             match blob.write(piece, &proof, bytes, PieceOrigin::Peer).await {
                 Ok(_) => {
-                    tracing::debug!(%task, piece = piece.0, peer = %peer.addr, transport = %way, "downloading piece");
+                    tracing::debug!(
+                        %task,
+                        piece = piece.0,
+                        peer = %peer.addr,
+                        transport = %way,
+                        "downloading piece"
+                    );
                     if flight.inflow.limit.is_set() {
                         // Report the piece now, but hold its permit until the rate limit allows
                         // more.
@@ -113,7 +119,13 @@ pub(super) async fn take(
                     .metrics
                     .peer_wrong_bytes
                     .inc_by(u64::from(geometry.piece_length(piece)));
-                tracing::warn!(%task, piece = piece.0, peer = %peer.addr, what, "a peer sent a wrong piece");
+                tracing::warn!(
+                    %task,
+                    piece = piece.0,
+                    peer = %peer.addr,
+                    what,
+                    "a peer sent a wrong piece"
+                );
             }
             Event::PieceFailed(peer.id, piece, error.kind())
         }
@@ -138,7 +150,7 @@ pub(super) async fn connect(context: &Context, offer: Offer, peer: Peer) -> Even
             Event::Unreachable(peer.id)
         }
         Err(_) => {
-            tracing::debug!(peer = %peer.addr, "no session in time");
+            tracing::debug!(peer = %peer.addr, "opening a session timed out");
             Event::Unreachable(peer.id)
         }
     }
@@ -399,9 +411,9 @@ async fn read_piece(
 
 fn failed(run: RunId, task: &TaskId, error: OriginError) -> Event {
     if matches!(error, OriginError::NoRange) {
-        tracing::debug!(%task, "the registry gives no parts of the blob");
+        tracing::debug!(%task, "the registry does not serve ranges of the blob");
     } else {
-        tracing::warn!(%task, %error, "the registry gave no pieces");
+        tracing::warn!(%task, %error, "fetching pieces from the registry failed");
     }
     let failure = match &error {
         OriginError::Refused { .. } => OriginFailure::Refused,

@@ -208,7 +208,7 @@ impl Flights {
     ) -> Result<BlobStream, PullError> {
         if request.length == 0 || request.range.is_empty() {
             return Err(PullError::Unsuited {
-                reason: "it has no bytes".to_owned(),
+                reason: "it is empty".to_owned(),
             });
         }
         if let Some(client) = &request.client {
@@ -218,7 +218,7 @@ impl Flights {
         if let Some(blob) = self.whole(&request.task) {
             if blob.geometry().length() != request.length {
                 return Err(PullError::Unsuited {
-                    reason: "its length is another than was said".to_owned(),
+                    reason: "its length differs from the expected length".to_owned(),
                 });
             }
             let reader = blob.reader(request.range);
@@ -259,7 +259,7 @@ impl Flights {
             self.forget(&request.task, &flight);
         }
         Err(PullError::Unavailable {
-            reason: "the pull ended again and again".to_owned(),
+            reason: "the pull ended repeatedly before the client could join".to_owned(),
         })
     }
 
@@ -319,7 +319,7 @@ impl Flights {
         {
             if flight.blob.geometry().length() != length {
                 return Err(PullError::Unsuited {
-                    reason: "its length is another than was said".to_owned(),
+                    reason: "its length differs from the expected length".to_owned(),
                 });
             }
             return Ok(flight.clone());
@@ -583,7 +583,10 @@ impl Flights {
     /// Discards a blob that does not match its digest. Its next pull uses only the registry.
     pub(super) fn distrust(&self, blob: &Blob) {
         let task = *blob.task();
-        tracing::error!(%task, "the bytes do not match the digest: thrown away, the registry alone is asked next");
+        tracing::error!(
+            %task,
+            "the bytes do not match the digest: discarded; the next pull uses only the registry"
+        );
         self.context.metrics.fallback(FallbackReason::Poisoned);
         let mut distrusted = lock(&self.distrusted);
         if distrusted.len() >= DISTRUSTED_MAX {
@@ -708,7 +711,9 @@ impl Reading {
                 Err(StoreError::Gone) => flight.end().await.or(Some(StoreError::Gone.into())),
                 bytes => return Ok(bytes?),
             },
-            bytes = flight.arriving.after(next, at - flight.blob.geometry().offset(next)), if arrives => {
+            bytes = flight.arriving.after(next, at - flight.blob.geometry().offset(next)),
+                if arrives =>
+            {
                 flight.given.store(true, Ordering::Release);
                 return Ok(Some(self.reader.run_ahead(bytes)));
             }
@@ -722,7 +727,7 @@ impl Reading {
             }
             // The loop failed unexpectedly, so no more bytes will arrive.
             None => Err(PullError::Unavailable {
-                reason: "the pull broke off".to_owned(),
+                reason: "the pull ended unexpectedly".to_owned(),
             }),
         }
     }

@@ -24,7 +24,11 @@ impl Flights {
                 .run_until_cancelled(flights.put(task, &bytes))
                 .await;
             if let Some(Err(error)) = kept {
-                tracing::debug!(%task, %error, "what a client was given is not kept for others");
+                tracing::debug!(
+                    %task,
+                    %error,
+                    "a blob that bypassed the swarm could not be cached"
+                );
             }
         });
     }

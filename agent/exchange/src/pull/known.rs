@@ -31,7 +31,7 @@ impl Flights {
                 true
             }
             Err(error) => {
-                tracing::debug!(%task, %home, %error, "a home could not be told what is here");
+                tracing::debug!(%task, %home, %error, "registering a blob with its home failed");
                 false
             }
         }

@@ -192,7 +192,7 @@ fn due(flights: &Flights) -> (Vec<Move<How>>, Option<Instant>) {
     let deadline = ahead.deadline();
     drop(ahead);
     if unread > 0 {
-        tracing::debug!(bytes = unread, "nobody has read what was fetched ahead");
+        tracing::debug!(bytes = unread, "no client has read the prefetched data");
         flights.context.metrics.unread_bytes.inc_by(unread);
     }
     (moves, deadline)

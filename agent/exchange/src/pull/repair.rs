@@ -30,7 +30,7 @@ pub async fn run(flights: Arc<Flights>, every: Option<Duration>) {
     loop {
         for (task, length) in store.take_damaged() {
             if let Err(error) = flights.fetch_from_peers(task, length).await {
-                tracing::debug!(%task, %error, "a task is not fetched from peers");
+                tracing::debug!(%task, %error, "fetching a task from peers failed");
             }
         }
         let compared = match every {

@@ -172,7 +172,7 @@ impl Delivery {
                 let (length, usual) = (this.find(offset).await?, segment_length(offset));
                 if length > usual {
                     return Err(PullError::Unsuited {
-                        reason: "members cut the file differently".to_owned(),
+                        reason: "members split the file differently".to_owned(),
                     });
                 }
                 // Spawned so that it continues while the client is not reading. Other jobs may be

@@ -206,7 +206,11 @@ impl Driver {
             }
             tokio::select! {
                 () = stopping.cancelled() => break Err(PullError::Stopping),
-                Some(event) = self.events.recv() => if let Err(error) = self.apply_all(event) { break Err(error) },
+                Some(event) = self.events.recv() => {
+                    if let Err(error) = self.apply_all(event) {
+                        break Err(error)
+                    }
+                }
                 () = flight.readers_changed.notified() => self.seat_readers(),
                 Ok(()) = state.changed() => {}
                 true = changed(&mut roster) => {
@@ -224,7 +228,9 @@ impl Driver {
                 () = self.seat.room(), if self.pull.task.is_starved() => self.room(),
                 Some(_) = self.jobs.join_next(), if !self.jobs.is_empty() => {}
                 () = self.sessions.talked() => {}
-                () = tokio::time::sleep_until(wake.into()) => self.pull.task.handle_timeout(Instant::now()),
+                () = tokio::time::sleep_until(wake.into()) => {
+                    self.pull.task.handle_timeout(Instant::now())
+                }
             }
         };
         self.conclude(outcome).await;

@@ -109,10 +109,10 @@ impl Collector {
             Some(error) if !self.failing => {
                 tracing::warn!(
                     error,
-                    "the collector takes no traces; they are dropped until it does"
+                    "the collector does not accept traces; they are dropped until it does"
                 );
             }
-            None if self.failing => tracing::info!("the collector takes traces again"),
+            None if self.failing => tracing::info!("the collector accepts traces again"),
             _ => {}
         }
         self.failing = failed.is_some();
@@ -154,7 +154,10 @@ pub(super) fn export(origin: &Origin, spans: &[Span]) -> Value {
     ];
     json!({"resourceSpans": [{
         "resource": {"attributes": attributes(&resource)},
-        "scopeSpans": [{"scope": {"name": "darter"}, "spans": spans.iter().map(span).collect::<Value>()}],
+        "scopeSpans": [{
+            "scope": {"name": "darter"},
+            "spans": spans.iter().map(span).collect::<Value>(),
+        }],
     }]})
 }
 

@@ -237,7 +237,7 @@ impl Uploader {
                         streams.spawn(async move {
                             let (peer, remote) = (incoming.peer, incoming.remote);
                             if let Err(error) = uploader.serve(incoming, &transport).await {
-                                tracing::debug!(%peer, %remote, %error, "a peer's stream broke off");
+                                tracing::debug!(%peer, %remote, %error, "a peer's stream failed");
                             }
                             drop(permit);
                         });
@@ -355,7 +355,7 @@ impl Uploader {
         };
         let held = match self.store.find(&task) {
             Some(blob) => blob.piece(piece).await.map_err(|error| {
-                tracing::debug!(%task, %error, "a piece is not served");
+                tracing::debug!(%task, %error, "a piece could not be served");
                 // A temporary read error must not make the home drop this node as a holder.
                 if matches!(error, StoreError::Unreadable { .. }) {
                     PieceReply::Busy
@@ -392,7 +392,7 @@ impl Uploader {
             return Ok(());
         };
         sent?;
-        tracing::debug!(%task, piece = piece.0, %peer, "a piece was given");
+        tracing::debug!(%task, piece = piece.0, %peer, "a piece was uploaded");
         self.traces.step(&task, peer, || Work {
             name: "give a piece",
             side: Side::Gives,
@@ -433,7 +433,8 @@ impl Uploader {
         transport: &Transport,
     ) -> Result<(), NetError> {
         let (mut sender, mut receiver) = stream.split();
-        // Earlier turns of this peer. The request for a turn's piece comes on another stream and may arrive late.
+        // Earlier turns of this peer. The request for a turn's piece comes on another stream and
+        // may arrive late.
         let mut before = VecDeque::new();
         loop {
             forget_stale(&mut before);

@@ -84,12 +84,21 @@ proptest! {
 
     #[test]
     fn the_books_are_right_after_any_steps(steps in steps()) {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let dir = tempfile::tempdir().unwrap();
-            let contents: Vec<Content> = (0..5).map(|at| Content::new((u64::from(at) + 1) * PIECE - 7, at)).collect();
+            let contents: Vec<Content> =
+                (0..5).map(|at| Content::new((u64::from(at) + 1) * PIECE - 7, at)).collect();
             let open = || {
-                let settings = Settings { max_size: Space::Bytes(9 * PIECE), idle: Duration::from_secs(60), ..settings(dir.path()) };
+                let settings = Settings {
+                    max_size: Space::Bytes(9 * PIECE),
+                    idle: Duration::from_secs(60),
+                    ..settings(dir.path())
+                };
                 Store::open(settings, Arc::default()).unwrap()
             };
             let mut store = open();
@@ -108,7 +117,9 @@ proptest! {
                             drop(std::fs::remove_file(path(dir.path(), &contents[at], place)));
                         }
                     }
-                    Step::Sweep(seconds) => store.sweep_at(Instant::now() + Duration::from_secs(seconds)),
+                    Step::Sweep(seconds) => {
+                        store.sweep_at(Instant::now() + Duration::from_secs(seconds))
+                    }
                     Step::Restart => {
                         store.close().await;
                         drop(store);

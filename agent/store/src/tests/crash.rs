@@ -94,12 +94,15 @@ proptest! {
             }
             store.close().await;
         });
-        let file = std::fs::File::options().write(true).open(journal(dir.path(), &content)).unwrap();
+        let file =
+            std::fs::File::options().write(true).open(journal(dir.path(), &content)).unwrap();
         let length = file.metadata().unwrap().len();
         let kept = cut.map_or(length, |cut| cut.index(length as usize) as u64);
         file.set_len(kept).unwrap();
         let mut expected: std::collections::BTreeSet<u32> =
-            (0..pieces - 1).filter(|piece| super::journal::slot(PieceIndex(piece + 1)) <= kept).collect();
+            (0..pieces - 1)
+                .filter(|piece| super::journal::slot(PieceIndex(piece + 1)) <= kept)
+                .collect();
         if kept < super::journal::HEADER_BYTES as u64 {
             expected.clear();
         }
@@ -109,10 +112,13 @@ proptest! {
             // A second flip of the same bit restores it.
             let now = std::fs::read(path(dir.path(), &content, Place::Partial)).unwrap();
             let piece = (at / PIECE) as u32;
-            let range = (u64::from(piece) * PIECE) as usize..((u64::from(piece) + 1) * PIECE) as usize;
+            let range =
+                (u64::from(piece) * PIECE) as usize..((u64::from(piece) + 1) * PIECE) as usize;
             if now[range.clone()] != content.bytes[range] {
                 expected.remove(&piece);
-            } else if super::journal::slot(PieceIndex(piece + 1)) <= kept && kept >= super::journal::HEADER_BYTES as u64 {
+            } else if super::journal::slot(PieceIndex(piece + 1)) <= kept
+                && kept >= super::journal::HEADER_BYTES as u64
+            {
                 expected.insert(piece);
             }
         }

@@ -297,7 +297,7 @@ impl Pool {
         match back {
             Ok(Ok(conn)) => return self.put(peer, conn),
             Ok(Err(NetError::Silent)) => {
-                debug!(%peer, "nothing more came over TCP");
+                debug!(%peer, "a TCP stream stalled");
                 self.failed.put(peer, Instant::now());
             }
             Ok(Err(error)) => debug!(%peer, %error, "a TCP connection ended"),
@@ -351,9 +351,9 @@ impl Pool {
             Ok(Ok(stream)) => self.accepted(remote, stream),
             Ok(Err(error)) => match tls_error(&error) {
                 Some(reason) => self.refusals.note(remote.ip(), reason),
-                None => debug!(%remote, %error, "an incoming TCP connection was not made"),
+                None => debug!(%remote, %error, "an incoming TCP connection failed"),
             },
-            Err(panic) => debug!(%panic, "a handshake was lost"),
+            Err(panic) => debug!(%panic, "a handshake task failed"),
         }
     }
 

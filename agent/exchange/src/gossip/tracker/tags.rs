@@ -82,7 +82,7 @@ impl TagHomes {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no answer in time".to_owned(),
         };
-        tracing::debug!(%home, error, "a home does not answer about tags");
+        tracing::debug!(%home, error, "a tag request to a home failed");
         None
     }
 }

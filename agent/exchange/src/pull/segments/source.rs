@@ -132,7 +132,7 @@ impl Sources {
         // A client that has received the first bytes cannot be passed through to the source.
         if offset == 0 && reading.len() >= SOURCES_MAX {
             return Err(PullError::Unsuited {
-                reason: "too many files of unknown length are read".to_owned(),
+                reason: "too many files of unknown length are being read".to_owned(),
             });
         }
         claim.is_used = true;

@@ -122,7 +122,7 @@ impl Driver {
         self.spawn(async move {
             let peer = request.peer;
             if let Err(error) = tracker.report_error(home, request).await {
-                tracing::debug!(%peer, %error, "the home could not be told of a failure");
+                tracing::debug!(%peer, %error, "reporting a peer's failure to the home failed");
             }
             Event::Nothing
         });

@@ -69,7 +69,11 @@ impl Driver {
             let home = match told {
                 Ok(home) => home,
                 Err(error) => {
-                    return tracing::debug!(%task, %error, "the home could not be told that the blob is here");
+                    return tracing::debug!(
+                        %task,
+                        %error,
+                        "reporting the complete blob to the home failed"
+                    );
                 }
             };
             for (piece, proof) in wrong {
@@ -87,7 +91,12 @@ impl Driver {
                     kind: ErrorKind::Mismatch,
                 };
                 if let Err(error) = tracker.report_error(home, request).await {
-                    tracing::debug!(%task, %peer, %error, "the home could not be told of a failure");
+                    tracing::debug!(
+                        %task,
+                        %peer,
+                        %error,
+                        "reporting a peer's failure to the home failed"
+                    );
                 }
             }
         }

@@ -50,7 +50,7 @@ impl Standing {
             held_since: now,
             lost_before: None,
             troubles: 0,
-            last_trouble: "nobody has the blob".to_owned(),
+            last_trouble: "no member has the blob".to_owned(),
             limited_since: None,
         }
     }
@@ -117,7 +117,7 @@ impl Driver {
         }
         if lost > 0 {
             return Some(Err(PullError::Store {
-                reason: "a piece has rotted on the disk".to_owned(),
+                reason: "a piece is corrupt on disk".to_owned(),
             }));
         }
         if self.events.is_empty() && self.readers.end().is_some_and(|end| now >= end) {
