@@ -1,7 +1,7 @@
-//! What the agent counts. One struct, made by the composition root and handed to whoever counts.
+//! The agent's metrics. The composition root creates one struct and passes it to each component.
 //!
-//! Labels come from closed sets, so no client can grow the number of series. `docs/operations.md` explains each metric; a test
-//! looks for it there.
+//! Label values come from fixed sets, so clients cannot increase the number of series.
+//! `docs/operations.md` explains each metric, and a test checks that none is missing.
 
 mod closed;
 mod files;
@@ -25,8 +25,8 @@ use self::labels::{SourceLabel, TransportLabel};
 pub use self::missed::{Asked, Miss, Missed, Misses, PassedBytes};
 pub use self::tunnels::{Tunnel, Tunnels};
 
-/// Every counter and gauge of the agent. Cloning a field is cheap and counts into the same series. What a field counts is said where it
-/// is registered, in [`Metrics::default`].
+/// All of the agent's counters and gauges. A clone of a field is cheap and updates the same series.
+/// The help texts in [`Metrics::default`] describe the fields.
 #[allow(missing_docs)]
 #[derive(Debug)]
 pub struct Metrics {
@@ -83,7 +83,7 @@ impl Default for Metrics {
             ("arch", std::env::consts::ARCH),
             ("os", std::env::consts::OS),
         ];
-        all.register("build", "What is running", Info::new(build.to_vec()));
+        all.register("build", "Version and platform", Info::new(build.to_vec()));
         let metrics = Self {
             registry_bytes: bytes(
                 all,
@@ -99,18 +99,18 @@ impl Default for Metrics {
             peer_received_bytes: bytes(
                 all,
                 "peer_received",
-                "Piece bytes received from peers and found right",
+                "Verified piece bytes received from peers",
             ),
             peer_wrong_bytes: bytes(
                 all,
                 "peer_wrong",
-                "Piece bytes received from peers and found wrong",
+                "Piece bytes received from peers that failed verification",
             ),
             peer_sent_bytes: bytes(all, "peer_sent", "Piece bytes sent to peers"),
             received_over: bytes(
                 all,
                 "peer_received_over",
-                "Piece bytes received from peers and found right, by transport",
+                "Verified piece bytes received from peers, by transport",
             ),
             sent_over: bytes(
                 all,
@@ -120,7 +120,7 @@ impl Default for Metrics {
             upload_slots: plain(
                 all,
                 "upload_slots",
-                "Pieces that may leave for peers at a time",
+                "Maximum number of concurrent piece uploads",
             ),
             // In both directions.
             tcp_connections: plain(all, "tcp_connections", "Open TCP connections with peers"),
@@ -150,7 +150,7 @@ impl Default for Metrics {
             tunnels: Tunnels::new(bytes(
                 all,
                 "tunnelled",
-                "Those of them that came through tunnels, unread and past the swarm",
+                "Bytes that bypassed the swarm through blind tunnels",
             )),
             misses: Misses::default(),
             ahead: plain(
@@ -161,18 +161,18 @@ impl Default for Metrics {
             unread_bytes: bytes(
                 all,
                 "unread",
-                "Bytes of layers started ahead of a client that then did not ask for them",
+                "Bytes of prefetched layers that the client never requested",
             ),
-            // The registry was not asked then.
+            // These lookups needed no request to the registry.
             tags_known: plain(
                 all,
                 "tags_known",
-                "Times that the cluster knew what a tag means",
+                "Tag lookups answered by the cluster",
             ),
             files: Files::new(all),
             active_tasks: plain(all, "active_tasks", "Pulls in progress"),
             pieces: plain(all, "pieces", "Pieces stored, by source"),
-            evictions: plain(all, "evictions", "Blobs thrown out of the cache"),
+            evictions: plain(all, "evictions", "Blobs evicted from the cache"),
             poisoned: plain(
                 all,
                 "poisoned_blobs",
@@ -188,49 +188,49 @@ impl Default for Metrics {
             isolations: plain(
                 all,
                 "isolations",
-                "Times that this node failed with everybody and turned to the registry alone",
+                "Times that this node failed to reach any member and used only the registry",
             ),
             gossip_dropped: plain(all, "gossip_dropped", "Gossip datagrams dropped, by reason"),
             gossip_events_dropped: plain(
                 all,
                 "gossip_events_dropped",
-                "Events that this node wanted to gossip and could not",
+                "Gossip events that this node could not send",
             ),
-            // These are as of the last look at them.
+            // The following gauges are sampled, not live.
             cache_usable: plain(all, "cache_usable", "1 while the cache can be used"),
             cache_bytes: bytes(all, "cache", "Bytes in the cache"),
             cache_limit_bytes: bytes(all, "cache_limit", "Bytes that the cache may hold"),
-            // 0 if the file system does not say so.
+            // 0 if the file system does not report it.
             cache_free_bytes: bytes(
                 all,
                 "cache_free",
-                "Bytes that are free on the file system of the cache",
+                "Free bytes on the cache's file system",
             ),
             runtime_blobs: plain(
                 all,
                 "runtime_blobs",
-                "Blobs of the container runtime that peers can get from here",
+                "Blobs of the container runtime that this node offers to peers",
             ),
             alone: plain(
                 all,
                 "alone",
-                "1 while no member answers although some are sought",
+                "1 while this node is looking for members and none responds",
             ),
-            isolated: plain(all, "isolated", "1 while the registry alone is asked"),
-            // By gossip.
+            isolated: plain(all, "isolated", "1 while this node uses only the registry"),
+            // Learned from gossip.
             known_tasks: plain(
                 all,
                 "known_tasks",
-                "Blobs that other members are known to have or to be getting",
+                "Blobs that other members are known to have or to be pulling",
             ),
             holders: plain(
                 all,
                 "holders",
-                "Other members that are known to have a blob or to be getting it, over all blobs",
+                "Other members known to have or to be pulling a blob, summed over all blobs",
             ),
             exposition: registry,
         };
-        // Made, and let go: so that each is a series from the start, and its first count is seen as a rise.
+        // Create each series up front, so that its first increment shows as an increase.
         for reason in FallbackReason::ALL {
             drop(metrics.fallbacks.get_or_create(&FallbackLabel { reason }));
         }
@@ -250,14 +250,14 @@ impl Default for Metrics {
     }
 }
 
-/// Makes a metric that is exposed as `name`, after `darter_`.
+/// Registers a metric as `name`, with the prefix `darter_`.
 fn plain<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
     let metric = M::default();
     registry.register(name, help, metric.clone());
     metric
 }
 
-/// The same for one of bytes, which its name then says at the end.
+/// Registers a metric of bytes. The unit is appended to its name.
 fn bytes<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
     let metric = M::default();
     registry.register_with_unit(name, help, Unit::Bytes, metric.clone());
@@ -279,7 +279,7 @@ impl Metrics {
             .inc();
     }
 
-    /// Counts a piece that came from a peer and was right.
+    /// Counts a verified piece from a peer.
     pub fn received(&self, way: Way, bytes: u64) {
         self.peer_received_bytes.inc_by(bytes);
         self.received_over
@@ -295,13 +295,13 @@ impl Metrics {
             .inc_by(bytes);
     }
 
-    /// Notes a tunnel that the proxy cannot read to a host, given as in `registry.example.org` or `10.0.0.1:5000`.
+    /// Records a blind tunnel to a host such as `registry.example.org` or `10.0.0.1:5000`.
     #[must_use]
     pub fn tunnel(&self, host: &str) -> Tunnel {
         self.tunnels.begin(host, &self.passed_bytes)
     }
 
-    /// Bytes that clients got past the swarm: of images and files, and all that comes through tunnels.
+    /// Returns the bytes that bypassed the swarm: images, files and all tunnelled traffic.
     #[must_use]
     pub fn past_swarm_bytes(&self) -> u64 {
         self.misses.bytes() + self.tunnels.hosts().values().sum::<u64>()
@@ -319,7 +319,7 @@ impl Metrics {
             .inc();
     }
 
-    /// All of it, as it is exposed.
+    /// Returns the registry of all metrics, for export.
     #[must_use]
     pub fn exposition(&self) -> &Registry {
         &self.exposition
@@ -339,7 +339,7 @@ mod tests {
         "/../../docs/operations.md"
     ));
 
-    /// What operators watch agents with.
+    /// The monitoring files for operators.
     const DASHBOARD: &str = include_str!(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../deploy/monitoring/dashboard.json"

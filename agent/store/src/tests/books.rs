@@ -1,4 +1,4 @@
-//! What the store believes to have is what is on the disk, whatever was done.
+//! The store's index matches the disk after any sequence of operations.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,17 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// What may happen to one of some blobs, or to all.
+/// An operation on one blob or on the whole store.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// It is pulled, and whole.
+    /// The blob is pulled completely.
     Store(usize),
     /// A pull ends after its first piece.
     Begin(usize),
     Use(usize),
     Remove(usize),
     Discard(usize),
-    /// Somebody else removes its files.
+    /// The blob's files are deleted externally.
     Lose(usize),
     /// Time passes.
     Sweep(u64),
@@ -38,7 +38,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..25)
 }
 
-/// Files with bytes, by their path, and their lengths.
+/// Returns the length of each data file, by path.
 fn files(dir: &Path) -> BTreeMap<PathBuf, u64> {
     let mut found = BTreeMap::new();
     let mut folders = vec![dir.join("partial"), dir.join("blobs")];
@@ -54,7 +54,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, u64> {
     found
 }
 
-/// Compares the books with the files. Nothing may be under way.
+/// Compares the index with the files. No job may be running.
 fn compare(dir: &Path, store: &Store) -> Result<(), TestCaseError> {
     let index = lock(&store.index);
     let known: BTreeMap<PathBuf, u64> = index
@@ -84,12 +84,21 @@ proptest! {
 
     #[test]
     fn the_books_are_right_after_any_steps(steps in steps()) {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let dir = tempfile::tempdir().unwrap();
-            let contents: Vec<Content> = (0..5).map(|at| Content::new((u64::from(at) + 1) * PIECE - 7, at)).collect();
+            let contents: Vec<Content> =
+                (0..5).map(|at| Content::new((u64::from(at) + 1) * PIECE - 7, at)).collect();
             let open = || {
-                let settings = Settings { max_size: Space::Bytes(9 * PIECE), idle: Duration::from_secs(60), ..settings(dir.path()) };
+                let settings = Settings {
+                    max_size: Space::Bytes(9 * PIECE),
+                    idle: Duration::from_secs(60),
+                    ..settings(dir.path())
+                };
                 Store::open(settings, Arc::default()).unwrap()
             };
             let mut store = open();
@@ -108,7 +117,9 @@ proptest! {
                             drop(std::fs::remove_file(path(dir.path(), &contents[at], place)));
                         }
                     }
-                    Step::Sweep(seconds) => store.sweep_at(Instant::now() + Duration::from_secs(seconds)),
+                    Step::Sweep(seconds) => {
+                        store.sweep_at(Instant::now() + Duration::from_secs(seconds))
+                    }
                     Step::Restart => {
                         store.close().await;
                         drop(store);
@@ -116,7 +127,7 @@ proptest! {
                     }
                 }
                 settled(&store.context).await;
-                // What was removed behind its back is noticed by then.
+                // A sweep detects external deletions.
                 store.sweep_at(Instant::now());
                 compare(dir.path(), &store)?;
             }
