@@ -230,8 +230,13 @@ impl Store {
         let copied = copied.and_then(|()| copy.sync().map_err(unwritten));
         let moved = {
             let _disk = lock(&self.context.disk);
-            // Another blob for this task may own the partial files by now.
             if !self.knows(blob) {
+                // Another blob for this task may own the partial files by now.
+                if !lock(&self.index).contains_key(blob.task()) {
+                    directory
+                        .remove(Place::Partial, digest)
+                        .map_err(unwritten)?;
+                }
                 return Err(StoreError::Gone);
             }
             let mut open = lock(&blob.files);

@@ -458,12 +458,7 @@ pub fn objection(path: &Path) -> Option<String> {
 
 /// Treats anything but a regular file, in particular a link, as missing.
 fn regular(opened: rustix::io::Result<OwnedFd>) -> io::Result<File> {
-    let other = || {
-        io::Error::new(
-            io::ErrorKind::NotFound,
-            "the path is not a regular file",
-        )
-    };
+    let other = || io::Error::new(io::ErrorKind::NotFound, "the path is not a regular file");
     let file = match opened {
         Err(Errno::LOOP) => return Err(other()),
         opened => File::from(opened?),

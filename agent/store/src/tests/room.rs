@@ -61,12 +61,10 @@ async fn what_is_in_use_stays_and_nothing_is_evicted_in_vain() {
     let pulled = c.begin(&store);
     settled(&store.context).await;
     let large = Content::new(3 * PIECE, 5);
-    assert!(
-        matches!(
-            store.create(&large.task, large.geometry),
-            Err(StoreError::Full { bytes, .. }) if bytes == 3 * PIECE
-        )
-    );
+    assert!(matches!(
+        store.create(&large.task, large.geometry),
+        Err(StoreError::Full { bytes, .. }) if bytes == 3 * PIECE
+    ));
     assert_eq!(
         present(&store, &[&a, &b]),
         [true, true],
