@@ -262,10 +262,7 @@ impl Preheats {
             let work = tokio::time::timeout(LONGEST, job.run(&progress));
             let ended = match stop.run_until_cancelled(work).await {
                 Some(Ok(ended)) => ended.map_err(|failure| failure.to_string()),
-                Some(Err(_)) => Err(format!(
-                    "timed out after {} h",
-                    LONGEST.as_secs() / 3600
-                )),
+                Some(Err(_)) => Err(format!("timed out after {} h", LONGEST.as_secs() / 3600)),
                 None => Err("it was stopped".to_owned()),
             };
             match &ended {
@@ -380,11 +377,15 @@ impl Job {
                 .as_str()
                 .ok_or_else(|| wrong("a header value is not a string"))?;
             let header = (name.parse::<HeaderName>().ok()).zip(HeaderValue::from_str(value).ok());
-            let (name, value) = header.ok_or_else(|| wrong("a header has an invalid name or value"))?;
+            let (name, value) =
+                header.ok_or_else(|| wrong("a header has an invalid name or value"))?;
             headers.insert(name, value);
         }
         let url = || {
-            let url: Uri = request.url.parse().map_err(|_| wrong("url is not a valid URL"))?;
+            let url: Uri = request
+                .url
+                .parse()
+                .map_err(|_| wrong("url is not a valid URL"))?;
             let known = matches!(url.scheme_str(), Some("http" | "https"));
             known
                 .then_some(url)
@@ -531,7 +532,8 @@ fn missing(report: &Report) -> String {
         let members = named(&report.earlier);
         format!(
             "not on {members}: an earlier release runs there, which does not support remote \
-             preheats and fetches it on the first pull")
+             preheats and fetches it on the first pull"
+        )
     });
     others
         .into_iter()

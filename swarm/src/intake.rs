@@ -173,10 +173,7 @@ impl<W: PartialEq> Intake<W> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(
-        clippy::disallowed_methods,
-        reason = "tests need a starting instant"
-    )]
+    #![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
 
     use super::*;
 

@@ -133,10 +133,7 @@ impl Awake {
 
 #[cfg(test)]
 mod tests {
-    #![allow(
-        clippy::disallowed_methods,
-        reason = "tests need a starting instant"
-    )]
+    #![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
 
     use super::*;
 

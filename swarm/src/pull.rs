@@ -201,10 +201,7 @@ impl Pull {
 
 #[cfg(test)]
 mod tests {
-    #![allow(
-        clippy::disallowed_methods,
-        reason = "tests need a starting instant"
-    )]
+    #![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
     #![allow(clippy::unwrap_used)]
 
     use darter_tracker::{

@@ -164,11 +164,7 @@ impl Default for Metrics {
                 "Bytes of prefetched layers that the client never requested",
             ),
             // These lookups needed no request to the registry.
-            tags_known: plain(
-                all,
-                "tags_known",
-                "Tag lookups answered by the cluster",
-            ),
+            tags_known: plain(all, "tags_known", "Tag lookups answered by the cluster"),
             files: Files::new(all),
             active_tasks: plain(all, "active_tasks", "Pulls in progress"),
             pieces: plain(all, "pieces", "Pieces stored, by source"),
@@ -201,11 +197,7 @@ impl Default for Metrics {
             cache_bytes: bytes(all, "cache", "Bytes in the cache"),
             cache_limit_bytes: bytes(all, "cache_limit", "Bytes that the cache may hold"),
             // 0 if the file system does not report it.
-            cache_free_bytes: bytes(
-                all,
-                "cache_free",
-                "Free bytes on the cache's file system",
-            ),
+            cache_free_bytes: bytes(all, "cache_free", "Free bytes on the cache's file system"),
             runtime_blobs: plain(
                 all,
                 "runtime_blobs",

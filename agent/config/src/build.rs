@@ -43,8 +43,7 @@ const IDLE_SEED: Duration = Duration::from_secs(24 * 3600);
 const RATE_MIN: u64 = 256 << 10;
 
 /// The warning for rules that send nothing to the swarm.
-const ALL_DIRECT: &str =
-    "every one of the rules is direct, as is any URL that matches none, so blobs requested through \
+const ALL_DIRECT: &str = "every one of the rules is direct, as is any URL that matches none, so blobs requested through \
      the proxy bypass the swarm. Append `- {regex: /blobs/sha256}` to send the remaining blobs to \
      the swarm";
 
@@ -89,7 +88,8 @@ pub(super) fn config(reader: &mut Reader<'_>) -> Option<Config> {
     if peers && sources::name_nobody(&discovery) {
         warnings.push(
             "discovery names nobody: this agent stays alone until another agent contacts \
-             it".to_owned(),
+             it"
+            .to_owned(),
         );
     }
     let cache = cache(reader, node.as_ref().map_or(Role::Node, |node| node.role));

@@ -241,7 +241,8 @@ fn default_advertise(
         reader.problem(
             key,
             format!(
-                "{listen} is not reachable at {ip}, the address that would be advertised to peers"),
+                "{listen} is not reachable at {ip}, the address that would be advertised to peers"
+            ),
         );
     }
     Some(ip)

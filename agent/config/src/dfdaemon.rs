@@ -24,8 +24,7 @@ use super::tree::{self, Entry, Node, Value};
 use super::{defaults, scalar, text_of};
 
 /// The header of the output.
-const HEAD: &str =
-    "# Imported from a dfdaemon.yml of Dragonfly v1. `darter config default` prints all keys with \
+const HEAD: &str = "# Imported from a dfdaemon.yml of Dragonfly v1. `darter config default` prints all keys with \
      their reasons.\n# To join a swarm, add these keys, which v1 did not have:\n# secret_file: \
      /etc/darter/secret\n# discovery: [{static: {addresses: [\"10.77.0.1:8002\"]}}]\n";
 
@@ -183,8 +182,7 @@ impl Import<'_> {
             // Without rules, v1 sent nothing through the swarm, whereas this agent would send every
             // blob.
             rules.push(json!({"regex": "", "direct": true}));
-            let message =
-                "without proxies, v1 passed every proxied request through; an equivalent rule was \
+            let message = "without proxies, v1 passed every proxied request through; an equivalent rule was \
                  added";
             self.note(&Place::Whole, "proxies", message);
         }
@@ -206,8 +204,7 @@ impl Import<'_> {
             let listen = std::net::SocketAddr::new(ip, port.unwrap_or(65001)).to_string();
             self.set("proxy.listen", &entry.key, &entry.node, listen);
             if !ip.is_loopback() {
-                let message =
-                    "kept, so other hosts can use the proxy for the configured registries; metrics \
+                let message = "kept, so other hosts can use the proxy for the configured registries; metrics \
                      have moved from this port to admin.listen";
                 self.note(&entry.place, &entry.key, message);
             }
@@ -312,8 +309,7 @@ impl Import<'_> {
             .as_ref()
             .is_some_and(|remote| is_default_mirror(remote))
         {
-            let message =
-                "left out: this is already the default for docker, and setting it would apply it \
+            let message = "left out: this is already the default for docker, and setting it would apply it \
                  to all clients";
             self.note_of(map, PATH, "remote", message);
         } else if let Some(remote) = &remote {
@@ -357,8 +353,7 @@ impl Import<'_> {
                 self.out["registries"][host]["ca_file"] = file.as_str().into();
             }
             _ => {
-                let message =
-                    "left out: registries.HOST.ca_file takes one file; concatenate these and set \
+                let message = "left out: registries.HOST.ca_file takes one file; concatenate these and set \
                      it there";
                 self.note_of(map, path, "certs", message);
             }

@@ -102,8 +102,7 @@ mod tests {
 
     #[test]
     fn v1_s_template_is_understood() {
-        let text =
-            "---\nnodes:\n   - 127.0.0.1=1\n   - 10.10.10.1:8002=2\nlocalLimit: 20M\nminRate: \
+        let text = "---\nnodes:\n   - 127.0.0.1=1\n   - 10.10.10.1:8002=2\nlocalLimit: 20M\nminRate: \
              64KB\ntotalLimit: 20971520\nclientQueueSize: 6\nworkHome: /srv/dragonfly\n";
         let expected = File {
             local_limit: Some(20 << 20),

@@ -51,11 +51,9 @@ pub(super) fn overlay(
                     .map(|key| defaults::variable(key.path));
                 let hint = match nearest(&variable, known) {
                     Some(name) => format!(", did you mean {name}?"),
-                    None => {
-                        ": variables are named DARTER_SECTION_KEY, after the keys that darter \
+                    None => ": variables are named DARTER_SECTION_KEY, after the keys that darter \
                          config default prints"
-                            .to_owned()
-                    }
+                        .to_owned(),
                 };
                 problems.push(Problem::new(
                     Place::Environment(variable),

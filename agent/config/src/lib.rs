@@ -312,7 +312,8 @@ fn read(
     if is_empty {
         config.warnings.push(
             "the file is empty: all keys that the environment does not set have their \
-             defaults".to_owned(),
+             defaults"
+                .to_owned(),
         );
     }
     config.origin = Origin {

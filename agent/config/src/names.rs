@@ -109,8 +109,7 @@ mod tests {
 
     #[test]
     fn names_in_the_file_of_hosts_are_the_administrators() {
-        let hosts =
-            "127.0.0.1 localhost\n127.0.1.1\tnode1.example.org  node1 # rebound.example\n#1.2.3.4 \
+        let hosts = "127.0.0.1 localhost\n127.0.1.1\tnode1.example.org  node1 # rebound.example\n#1.2.3.4 \
              old.example\n";
         for (name, listed) in [
             ("node1.example.org", true),

@@ -112,8 +112,7 @@ impl FromStr for RepositoryPattern {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const FORM: &str =
-            "write the registry and the repository without a tag, as in \
+        const FORM: &str = "write the registry and the repository without a tag, as in \
              registry.example.org/team/app, registry.example.org/team/* or \
              docker.io/library/alpine";
         let (registry, path) = text.split_once('/').ok_or(FORM)?;
@@ -145,8 +144,7 @@ mod tests {
 
     #[test]
     fn the_longest_pattern_counts_and_names_its_registry() {
-        let text =
-            "repositories: {r.example/team/*: {shared: true, keep: 2}, r.example/team/vault: {}, \
+        let text = "repositories: {r.example/team/*: {shared: true, keep: 2}, r.example/team/vault: {}, \
              index.docker.io/*: {keep: 1}}";
         let config = Config::parse("f.yaml", text, std::iter::empty()).unwrap();
         for (repository, shared, keep) in [

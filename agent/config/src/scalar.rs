@@ -83,7 +83,8 @@ pub(super) fn listen(text: &str) -> Parsed<SocketAddr> {
     text.parse().map_err(|_| {
         format!(
             "'{text}' is not an address and port, as in 127.0.0.1:65001 or [::1]:65001 (no host \
-             names)")
+             names)"
+        )
     })
 }
 

@@ -135,11 +135,7 @@ fn bad_values_are_found() {
             "1:15: cache.idle",
             "has no unit: 5s, 5m or 5h",
         ),
-        (
-            "cache: {idle: 0s}",
-            "1:15: cache.idle",
-            "greater than zero",
-        ),
+        ("cache: {idle: 0s}", "1:15: cache.idle", "greater than zero"),
         ("drain: 3s", "1:8: drain", "must be 4s to 1h"),
         ("cache: {scrub: 0s}", "1:16: cache.scrub", "null is never"),
         (

@@ -109,10 +109,7 @@ mod tests {
                 utf16("node: {}", u16::to_be_bytes),
                 "UTF-16 without a byte-order mark",
             ),
-            (
-                [&pair("\u{feff}a")[..], &[0]].concat(),
-                "invalid UTF-16",
-            ),
+            ([&pair("\u{feff}a")[..], &[0]].concat(), "invalid UTF-16"),
             (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
             (b"\x1f\x8b\x08\0".to_vec(), "gzip"),
             (b"PK\x03\x04".to_vec(), "a ZIP archive"),

@@ -101,14 +101,12 @@ pub(super) fn parse(text: &str) -> Result<Node, Problem> {
             let error = error.without_snippet();
             let place = error.location().map_or(Place::Whole, place);
             if let Error::MultipleDocuments { .. } = error {
-                let message =
-                    "a second document begins after ---: a configuration is a single document, so \
+                let message = "a second document begins after ---: a configuration is a single document, so \
                      remove the other";
                 return Err(Problem::new(place, "", message));
             }
             if text.lines().any(|line| line.starts_with("```")) {
-                let message =
-                    "not valid YAML: remove the lines with ```, which were copied from a Markdown \
+                let message = "not valid YAML: remove the lines with ```, which were copied from a Markdown \
                      page";
                 return Err(Problem::new(place, "", message));
             }
@@ -295,8 +293,7 @@ mod tests {
 
     #[test]
     fn everything_keeps_its_text_and_place() {
-        let text =
-            "a: {b: 1.10, c: [yes, 007]}\nd: 'it''s'\nd: ~\n\"é\": 20GiB  # so\ne: -1_0\nf: \
+        let text = "a: {b: 1.10, c: [yes, 007]}\nd: 'it''s'\nd: ~\n\"é\": 20GiB  # so\ne: -1_0\nf: \
              99999999999999999999999999\ng: &x 0x10\nh: *x\ni: .inf\n";
         let mut out = Vec::new();
         flat(&parse(text).unwrap(), "", &mut out);

@@ -66,9 +66,7 @@ pub enum KeepError {
         copies: u8,
     },
     /// A later order is in force.
-    #[error(
-        "a later order for {0} is in force; if none was issued, compare the nodes' clocks"
-    )]
+    #[error("a later order for {0} is in force; if none was issued, compare the nodes' clocks")]
     Superseded(ImageName),
 }
 

@@ -139,7 +139,7 @@ fn without_scope(challenge: &HeaderValue) -> Option<HeaderValue> {
 }
 
 /// Returns whether the registry is unreachable, or it or its gateway reports an outage.
-pub(super) fn is_down(came: &Result<Response<AnswerBody>, Refusal>) -> bool {
+pub(super) fn is_down<B>(came: &Result<Response<B>, Refusal>) -> bool {
     match came {
         Ok(answer) => is_out(answer.status()),
         Err(Refusal::Upstream { fault, .. }) => {

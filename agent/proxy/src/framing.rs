@@ -59,7 +59,9 @@ pub(super) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
         .nth(1)
         .is_some()
     {
-        return Err(Refusal::Malformed("a request must have at most one Content-Length"));
+        return Err(Refusal::Malformed(
+            "a request must have at most one Content-Length",
+        ));
     }
     let mut codings = request.headers().get_all(TRANSFER_ENCODING).iter();
     let chunks = codings
@@ -67,7 +69,9 @@ pub(super) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
         .is_none_or(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked"));
     if !chunks || codings.next().is_some() {
         // The header is not forwarded, so any other coding would become part of the body.
-        return Err(Refusal::Malformed("chunked is the only supported transfer coding"));
+        return Err(Refusal::Malformed(
+            "chunked is the only supported transfer coding",
+        ));
     }
     if *request.method() == Method::CONNECT && !request.body().is_end_stream() {
         return Err(Refusal::Malformed("a CONNECT must not have a body"));
@@ -92,6 +96,8 @@ fn host(version: Version, headers: &HeaderMap) -> Result<(), Refusal> {
     if good {
         Ok(())
     } else {
-        Err(Refusal::Malformed("a request must have exactly one valid Host header"))
+        Err(Refusal::Malformed(
+            "a request must have exactly one valid Host header",
+        ))
     }
 }

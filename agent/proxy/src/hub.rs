@@ -24,6 +24,7 @@ use http::{HeaderName, Method, Request, Response, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
 
 use super::body::{self, AnswerBody, CheckedBody};
+use super::challenge::is_down;
 use super::file::{self, Found};
 use super::mirror::{MirrorError, Mirrored, Remote};
 use super::respond::{Fault, Refusal};
@@ -153,8 +154,7 @@ impl Hub {
             if rest.is_empty() { "/" } else { rest }
         ))
         .ok();
-        let url =
-            Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path is invalid"));
+        let url = Uri::from_parts(parts).map_err(|_| Refusal::Malformed("the path is invalid"));
         // Clients request the next page of a listing by its absolute URL.
         let here = request
             .headers()
@@ -313,24 +313,16 @@ impl Proxy {
         ask_for_the_file(&mut question.headers);
         for _ in 0..=REDIRECTS_MAX {
             let request = Request::from_parts(question.clone(), ProxyBody::empty());
-            let answer = match self.exchange(request).await {
-                // Clients that the hub authorized earlier can still read the cluster's copy.
-                Err(
-                    refusal @ Refusal::Upstream {
-                        fault: Fault::Unreachable,
-                        ..
-                    },
-                ) => {
-                    let file = hub
-                        .seen
-                        .while_down(head)
-                        .filter(|_| hub.when_down != WhenRegistryDown::Deny);
-                    return file
-                        .map(|file| Described::File(Box::new(file)))
-                        .ok_or(refusal);
-                }
-                answer => answer?,
-            };
+            let answer = self.exchange(request).await;
+            // Clients that the hub authorized earlier can still read the cluster's copy.
+            if is_down(&answer)
+                && hub.when_down != WhenRegistryDown::Deny
+                && let Some(file) = hub.seen.while_down(head)
+            {
+                return Ok(Described::File(Box::new(file)));
+            }
+            let answer = answer?;
+            hub.seen.forget_refused(head, answer.status());
             let (status, headers) = (answer.status(), answer.headers());
             if (status.is_success() || status.is_redirection())
                 && let Some(file) = file_of(&question.uri, headers)

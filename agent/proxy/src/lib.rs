@@ -580,7 +580,11 @@ fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, 
     let named = match (hosts.next(), hosts.next()) {
         (Some(host), None) => host.to_str().is_ok_and(same),
         (None, _) if request.version() == Version::HTTP_2 && parts.authority.is_some() => true,
-        _ => return Err(Refusal::Malformed("a request must have exactly one valid Host header")),
+        _ => {
+            return Err(Refusal::Malformed(
+                "a request must have exactly one valid Host header",
+            ));
+        }
     };
     let as_url = parts
         .scheme
@@ -599,7 +603,9 @@ fn inside_tunnel(request: &Request<Incoming>, tunnel: &Endpoint) -> Result<Uri, 
     }
     // HTTP/2 sends the path separately, so it can begin with any character.
     if !request.uri().path().starts_with('/') {
-        return Err(Refusal::Malformed("a request inside a tunnel must have a path"));
+        return Err(Refusal::Malformed(
+            "a request inside a tunnel must have a path",
+        ));
     }
     parts.scheme = Some(Scheme::HTTPS);
     parts.authority = Some(

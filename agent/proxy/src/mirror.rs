@@ -44,13 +44,13 @@ pub struct MirrorSettings {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MirrorError {
     /// Not a URL with scheme http or https.
-    #[error("the mirrored registry must have the form https://host[:port]")]
+    #[error("the URL must have the form https://host[:port]")]
     Url,
     /// The URL has more than a scheme and a host.
-    #[error("the mirrored registry's URL has a path, a query or a user")]
+    #[error("the URL has a path, a query or a user")]
     More,
     /// The host is invalid.
-    #[error("the mirrored registry's host")]
+    #[error("the URL has an invalid host")]
     Host(#[from] AddressError),
 }
 

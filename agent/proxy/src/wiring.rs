@@ -274,8 +274,7 @@ mod tests {
 
     #[test]
     fn the_registries_of_further_ports_are_named() {
-        let text =
-            "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, \
+        let text = "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, \
              {listen: '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: \
              '127.0.0.1:65004', remote: 'https://docker.io'}]}";
         let named = proxy(&parse(text).unwrap()).unwrap().registries;

@@ -48,7 +48,8 @@ pub(super) struct Client {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error(
-        "send the token from admin.token_file, as a Bearer token or as the password of any user")]
+        "send the token from admin.token_file, as a Bearer token or as the password of any user"
+    )]
     Token,
     #[error(
         "only local clients have access; remote clients need a token, set with admin.token_file in \

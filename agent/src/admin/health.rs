@@ -178,8 +178,7 @@ impl fmt::Display for Health {
     }
 }
 
-const NO_SECRET: &str =
-    "none: this node has no peers and only caches. Copy the secret from another node (`darter \
+const NO_SECRET: &str = "none: this node has no peers and only caches. Copy the secret from another node (`darter \
      secret` creates the first one) and set secret_file";
 
 impl Peers {

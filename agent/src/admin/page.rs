@@ -24,8 +24,7 @@ use super::server::{Answer, TEXT, reply};
 const EVENTS: &str = "/api/v1/events";
 
 /// Allows only the page's own files, and forbids framing and inline code.
-const POLICY: &str =
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 const HTML: &str = "text/html; charset=utf-8";

@@ -321,11 +321,7 @@ impl Admin {
         if matches!(*request.method(), Method::GET | Method::HEAD) {
             return answer;
         }
-        let mut refusal = reply(
-            StatusCode::METHOD_NOT_ALLOWED,
-            TEXT,
-            "method not allowed\n",
-        );
+        let mut refusal = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "method not allowed\n");
         let methods = if tasks::named(request.uri().path()).is_some() {
             "GET, HEAD, DELETE"
         } else {
@@ -389,11 +385,7 @@ impl Admin {
             },
             _ => match tasks::one(tasks::named(path)?, &self.store, &self.flights) {
                 Some(task) => json(&task),
-                None => reply(
-                    StatusCode::NOT_FOUND,
-                    TEXT,
-                    "no such task on this node\n",
-                ),
+                None => reply(StatusCode::NOT_FOUND, TEXT, "no such task on this node\n"),
             },
         })
     }

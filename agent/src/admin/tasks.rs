@@ -69,10 +69,7 @@ pub(super) async fn remove(name: &str, store: &Arc<Store>) -> Answer {
             StatusCode::CONFLICT,
             "the task is being pulled or read, so it was not removed: try again later\n",
         ),
-        CommandReply::NotHeld => (
-            StatusCode::NOT_FOUND,
-            "no such task in the cache\n",
-        ),
+        CommandReply::NotHeld => (StatusCode::NOT_FOUND, "no such task in the cache\n"),
         CommandReply::Failed | CommandReply::Working => {
             (StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n")
         }

@@ -173,13 +173,11 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     let (mut plan, mut record) = prepare(&mut setup)?;
     let changes = plan.files.iter().any(|file| file.changed);
     if changes && args.force {
-        complain(
-            "WARNING: --force skips the probe; pulls may fail if the agent does not work",
-        );
+        complain("WARNING: --force skips the probe; pulls may fail if the agent does not work");
     } else if changes || args.probe.is_some() {
         let others = probe::run(&setup).await;
-        let others = others
-            .context("the probe failed, so nothing was written (--force writes anyway)")?;
+        let others =
+            others.context("the probe failed, so nothing was written (--force writes anyway)")?;
         if !others.is_empty() {
             setup
                 .registries

@@ -127,9 +127,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             .call(Method::GET, &format!("/preheats/{id}"), &Value::Null)
             .await?;
         if !status.is_success() {
-            bail!(
-                "the agent no longer has this preheat: it was cancelled, or the agent restarted"
-            );
+            bail!("the agent no longer has this preheat: it was cancelled, or the agent restarted");
         }
         let done = answer["done"].as_u64().unwrap_or(0);
         bar.set_length(answer["bytes"].as_u64().unwrap_or(0));

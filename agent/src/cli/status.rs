@@ -180,7 +180,14 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
     let rows = members.as_array().into_iter().flatten().map(row);
     Ok(print(
         table(
-            ["NAME", "STATE", "GOSSIP ADDRESS", "ROLE", "ZONE", "RECEIVED"],
+            [
+                "NAME",
+                "STATE",
+                "GOSSIP ADDRESS",
+                "ROLE",
+                "ZONE",
+                "RECEIVED",
+            ],
             rows,
         )
         .trim_end(),
@@ -389,8 +396,7 @@ mod tests {
 
     #[test]
     fn programs_get_what_people_see() {
-        let health =
-            "[+]proxy ok: listens on 127.0.0.1:65001\n[-]secret none: this node only caches\n\
+        let health = "[+]proxy ok: listens on 127.0.0.1:65001\n[-]secret none: this node only caches\n\
              readyz check passed\n";
         let sources = json!({"registry_bytes": 10, "passed_bytes": 5, "peers": {"10.0.0.1:15001": 20, "10.0.0.2:15001": 1}});
         let expected = json!({

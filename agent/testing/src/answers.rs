@@ -20,9 +20,7 @@ pub fn digest(algorithm: &str, bytes: &[u8]) -> String {
 
 /// Returns the manifest of an image with these layers.
 pub fn manifest<'a>(layers: impl Iterator<Item = (&'a String, &'a Vec<u8>)>) -> Vec<u8> {
-    let layer = |(digest, bytes): (&String, &Vec<u8>)| {
-        json!({"mediaType": OCI_LAYER, "digest": digest, "size": bytes.len()})
-    };
+    let layer = |(digest, bytes): (&String, &Vec<u8>)| json!({"mediaType": OCI_LAYER, "digest": digest, "size": bytes.len()});
     let config = digest("sha256", b"{}");
     let manifest = json!({
         "schemaVersion": 2,

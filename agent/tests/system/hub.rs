@@ -1,5 +1,8 @@
 //! A hub of models behind `/hf`, as clients of Hugging Face's ask it.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
 use bytes::Bytes;
 use darter_testing::{Origin, Reply, Seen, digest, reply, said, serve};
 use darter_tools::demo::image::Blob;
@@ -20,6 +23,8 @@ struct Hub {
     hub: Origin,
     storage: Origin,
     weights: Bytes,
+    /// The status of every response of the hub, unless it is 0.
+    status: Arc<AtomicU16>,
 }
 
 impl Hub {
@@ -41,9 +46,13 @@ impl Hub {
             .await;
         let sha256 = digest("sha256", &weights).replace("sha256:", "");
         let place = storage.url("/storage");
-        let hub = stage
-            .origin(move |seen| answer(seen, &sha256, &place))
-            .await;
+        let status = Arc::new(AtomicU16::new(0));
+        let forced = status.clone();
+        let respond = move |seen: &Seen| match forced.load(Ordering::SeqCst) {
+            0 => answer(seen, &sha256, &place),
+            status => Reply::Say(said(seen, reply(status, &[], b""))),
+        };
+        let hub = stage.origin(respond).await;
         let url = hub.url("/");
         stage
             .restart_all(|config| config["endpoints"] = json!({"hf": url}))
@@ -53,6 +62,7 @@ impl Hub {
             hub,
             storage,
             weights,
+            status,
         }
     }
 }
@@ -101,6 +111,7 @@ async fn a_gated_file_leaves_the_hub_once_and_reaches_whom_it_lets_in() {
         mut hub,
         storage,
         weights,
+        ..
     } = Hub::start(3).await;
     let path = "/hf/org/model/resolve/main/weights";
     let mut downloads = Vec::new();
@@ -176,6 +187,7 @@ async fn lists_lead_back_to_the_agent_and_hint_at_no_other_way() {
         stage,
         hub: _running,
         ..
+        ..
     } = Hub::start(1).await;
     let list = wire::get(&stage.mirror(0), "/hf/api/models/org/model/tree/main", &[]).await;
     let here = stage.agent(0).addresses().proxy;
@@ -186,4 +198,23 @@ async fn lists_lead_back_to_the_agent_and_hint_at_no_other_way() {
     );
     let list: Value = serde_json::from_slice(&list.whole().await).unwrap();
     assert_eq!(list, json!([{"path": "weights", "size": FILE_BYTES}]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failing_hub_is_an_outage_for_all_but_the_clients_that_it_has_refused() {
+    let hub = Hub::start(1).await;
+    let way = hub.stage.mirror(0);
+    for (file, from_hub, from_agent) in [
+        ("weights", 0, 200),
+        ("weights", 502, 200),
+        ("other", 404, 404),
+        ("weights", 502, 200),
+        ("other", 403, 403),
+        ("weights", 502, 502),
+    ] {
+        hub.status.store(from_hub, Ordering::SeqCst);
+        let path = format!("/hf/org/model/resolve/main/{file}");
+        let response = wire::send(&way, Method::HEAD, &path, &[TOKEN]).await;
+        assert_eq!(response.status, from_agent, "{file}, {from_hub}");
+    }
 }

@@ -200,9 +200,7 @@ impl Upstream {
             let location = location.ok_or(OriginError::Broken("its redirect has no location"))?;
             let next = target::resolve(&target.uri, location)
                 .and_then(|url| self.target(&url))
-                .map_err(|_| {
-                    OriginError::Broken("it redirected to an invalid or non-HTTP URL")
-                })?;
+                .map_err(|_| OriginError::Broken("it redirected to an invalid or non-HTTP URL"))?;
             if !has_digest && target.https && !next.https && !next.insecure {
                 return Err(OriginError::Unprotected);
             }

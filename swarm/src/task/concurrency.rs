@@ -84,10 +84,7 @@ impl Concurrency {
 
 #[cfg(test)]
 mod tests {
-    #![allow(
-        clippy::disallowed_methods,
-        reason = "tests need a starting instant"
-    )]
+    #![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
 
     use std::time::Duration;
 

@@ -55,7 +55,11 @@ impl Files {
                 "files_failed",
                 "Requested files that were not sent completely",
             ),
-            bytes: bytes(registry, "files_sent", "Bytes of requested files that were sent"),
+            bytes: bytes(
+                registry,
+                "files_sent",
+                "Bytes of requested files that were sent",
+            ),
             seconds: Histogram::new(SECONDS),
         };
         let help = "Duration of complete file transfers";

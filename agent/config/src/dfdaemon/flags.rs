@@ -81,8 +81,7 @@ impl Import<'_> {
             },
             "--expiretime" => {
                 self.set("cache.idle", &key, place, value);
-                let message =
-                    "became cache.idle; without it blobs are kept for 1h, so that late nodes still \
+                let message = "became cache.idle; without it blobs are kept for 1h, so that late nodes still \
                      find them";
                 self.note(&at.place, &key, message);
             }

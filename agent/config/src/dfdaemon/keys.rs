@@ -22,8 +22,7 @@ const TAKEN: [&str; 12] = [
 ];
 
 /// The note for `insecure`. v1 could ignore certificate errors, but this agent never does.
-pub(super) const INSECURE: &str =
-    "left out: certificates are always checked. Use certs for a private CA, or \
+pub(super) const INSECURE: &str = "left out: certificates are always checked. Use certs for a private CA, or \
      registries.HOST.insecure_http for plain HTTP";
 
 /// The notes for unsupported keys and `dfget_flags`. Any others are unknown.
@@ -139,8 +138,7 @@ pub(super) fn foreign(map: &Node) -> Option<Problem> {
         V2.contains(&key) || (key == "proxy" && map.at("proxy.registryMirror").is_some())
     };
     if let Some(entry) = map.entries().iter().find(|entry| v2(&entry.key)) {
-        let message =
-            "this is a file of Dragonfly v2, and only v1's dfdaemon.yml can be imported. Start \
+        let message = "this is a file of Dragonfly v2, and only v1's dfdaemon.yml can be imported. Start \
              from the output of darter config default: proxy.registryMirror becomes \
              registry_mirror, and proxy.rules or proxy.proxies become rules; scheduler and manager \
              have no equivalent";

@@ -98,8 +98,7 @@ fn files_of_others_are_refused_with_what_to_do() {
 /// Files in a repository are checked without the node's files.
 #[test]
 fn files_of_another_machine_are_taken_on_trust() {
-    let text =
-        "hostIp: 203.0.113.7\nproxies: [{regx: a, use_https: Yes}]\nregistry_mirror: {remote: \
+    let text = "hostIp: 203.0.113.7\nproxies: [{regx: a, use_https: Yes}]\nregistry_mirror: {remote: \
          'https://a.org', certs: [/no.crt]}\nhijack_https: {cert: /no.pem, key: /no.key, hosts: \
          [{regx: a.org}]}\n";
     assert_eq!(lines(&import("d.yml", text).unwrap_err()).len(), 4);
@@ -161,11 +160,7 @@ fn wikimedia_s_file_means_what_it_meant() {
         "became docker-registry.discovery.wmnet",
     );
     assert_noted(&notes, "19:15: dfget_flags --home", "left out");
-    assert_noted(
-        &notes,
-        "19:62: dfget_flags --ip",
-        "cannot be advertised",
-    );
+    assert_noted(&notes, "19:62: dfget_flags --ip", "cannot be advertised");
     assert_noted(&notes, "21:1: supernodes", "left out");
     assert!(
         notes.iter().any(|line| line.ends_with(NO_PEERS)),
@@ -199,8 +194,7 @@ fn v1_s_default_mirror_stays_the_default() {
 
 #[test]
 fn rules_keep_their_order_and_all_they_say() {
-    let text =
-        "proxies:\n- {regx: no-proxy, direct: true}\n- {regx: 'a \"b\" \\d: #{1,2}', redirect: \
+    let text = "proxies:\n- {regx: no-proxy, direct: true}\n- {regx: 'a \"b\" \\d: #{1,2}', redirect: \
          'new.example:5000'}\n- {regx: 0x10, use_https: true}\n";
     let config = config(&import("d.yml", text).unwrap().yaml);
     let rules: Vec<_> = config
@@ -312,8 +306,7 @@ fn parameters_that_v1_did_not_look_at_come_along_with_each_rule_for_the_swarm() 
 
 #[test]
 fn all_that_is_wrong_is_told_at_once_with_its_place() {
-    let text =
-        "port: 99999\nproxies:\n- {regx: a, direct: perhaps}\n- {use_https: true}\n- x\n\
+    let text = "port: 99999\nproxies:\n- {regx: a, direct: perhaps}\n- {use_https: true}\n- x\n\
          dfget_flags: [--port]\nsupernodes: a\nport: 1\n";
     let problems = lines(&import("d.yml", text).unwrap_err());
     for begins in [
@@ -339,8 +332,7 @@ fn all_that_is_wrong_is_told_at_once_with_its_place() {
 /// All problems in the result are reported at their positions in v1's file.
 #[test]
 fn what_the_agent_would_refuse_is_told_at_v1_s_key() {
-    let text =
-        "registry_mirror: {remote: index.docker.io, certs: [/no.crt]}\nproxies:\n- regx: '('\n- \
+    let text = "registry_mirror: {remote: index.docker.io, certs: [/no.crt]}\nproxies:\n- regx: '('\n- \
          {regx: a, redirect: 'http://b'}\ncertpem: /no.pem\nhijack_https:\n  cert: /no.crt\n  key: \
          /no.key\n  hosts: [{regx: a.org}]\n";
     let mirror =

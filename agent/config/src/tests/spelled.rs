@@ -132,11 +132,9 @@ fn the_group_may_read_secrets_and_keys() {
 
 #[test]
 fn sources_may_be_written_without_their_only_key() {
-    let long =
-        "discovery:\n- static: {addresses: ['10.77.0.1:8002']}\n- file: {path: /etc/peers}\n- \
+    let long = "discovery:\n- static: {addresses: ['10.77.0.1:8002']}\n- file: {path: /etc/peers}\n- \
          http: {url: 'https://a/b'}\n- dns: {name: a.org}";
-    let short =
-        "discovery:\n- static: [10.77.0.1:8002]\n- file: /etc/peers\n- http: https://a/b\n- dns: \
+    let short = "discovery:\n- static: [10.77.0.1:8002]\n- file: /etc/peers\n- http: https://a/b\n- dns: \
          a.org";
     let sources = parse(short).unwrap().discovery;
     assert_eq!(
@@ -251,8 +249,7 @@ registries: {a.org: {ca_file: /nowhere/ca.crt}}
             .0
             .is_ok()
     );
-    let given =
-        "node: {advertise: '2001:db8::7'}\nsecret_file: /nowhere/secret\ngossip: {listen: \
+    let given = "node: {advertise: '2001:db8::7'}\nsecret_file: /nowhere/secret\ngossip: {listen: \
          0.0.0.0:8002}";
     let advice = check(given).0.unwrap_err().to_string();
     assert!(

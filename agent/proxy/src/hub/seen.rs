@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_upstream::Credential;
+use http::StatusCode;
 use http::request::Parts;
 use lru::LruCache;
 use tokio::time::Instant;
 
-use super::File;
+use super::{File, repository};
 
 /// Lifetime of a grant, the same as for blobs.
 const YES_TIME: Duration = Duration::from_secs(60);
@@ -45,6 +46,28 @@ impl Seen {
 
     pub(super) fn note(&self, head: &Parts, file: File) {
         lock(&self.0).put(question(head), (file, Instant::now()));
+    }
+
+    /// Forgets the files that a response with this status denies to the client. A refusal covers
+    /// the whole repository.
+    pub(super) fn forget_refused(&self, head: &Parts, status: StatusCode) {
+        let refused = question(head);
+        let mut seen = lock(&self.0);
+        match status {
+            StatusCode::NOT_FOUND => {
+                seen.pop(&refused);
+            }
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                let is_covered = |(url, credential): &&Question| {
+                    *credential == refused.1 && repository(url) == repository(&refused.0)
+                };
+                let known = seen.iter().map(|(question, _)| question);
+                for question in known.filter(is_covered).cloned().collect::<Vec<_>>() {
+                    seen.pop(&question);
+                }
+            }
+            _ => {}
+        }
     }
 
     fn within(&self, head: &Parts, time: Duration) -> Option<File> {

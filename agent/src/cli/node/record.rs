@@ -207,7 +207,10 @@ impl Record {
         for file in files {
             let there = Entry::there(root, &file.path, file.link)?;
             if !file.link && root.at(&file.path).is_symlink() {
-                bail!("{} is a link, so it was left unchanged", file.path.display());
+                bail!(
+                    "{} is a link, so it was left unchanged",
+                    file.path.display()
+                );
             }
             file.changed = there.as_deref() != Some(&file.text);
             if !file.changed {

@@ -18,11 +18,13 @@ pub(super) fn told(root: &Root, runtime: Runtime, files: &[&Path]) -> anyhow::Re
     Ok(match (runtime, rancher) {
         (Runtime::Containerd, Some(Containerd::K3s)) => {
             "to take effect: systemctl restart k3s (k3s-agent on an agent); pods keep \
-             running".to_owned()
+             running"
+                .to_owned()
         }
         (Runtime::Containerd, Some(_)) => {
             "to take effect: systemctl restart rke2-server (rke2-agent on an agent); pods keep \
-             running".to_owned()
+             running"
+                .to_owned()
         }
         (Runtime::Containerd, None) => {
             "containerd reads hosts.toml at every pull: nothing has to be restarted".to_owned()
@@ -30,8 +32,9 @@ pub(super) fn told(root: &Root, runtime: Runtime, files: &[&Path]) -> anyhow::Re
         (Runtime::Docker, _) => {
             let how = "systemctl daemon-reload && systemctl restart docker";
             match docker::live_restore(root)? {
-                true => format!(
-                    "to take effect: {how}. Containers keep running: live-restore is on"),
+                true => {
+                    format!("to take effect: {how}. Containers keep running: live-restore is on")
+                }
                 false => format!(
                     "to take effect: {how}. THIS STOPS EVERY CONTAINER on this host, because \
                      live-restore is off. To keep them running, first put \"live-restore\": true \
@@ -42,7 +45,8 @@ pub(super) fn told(root: &Root, runtime: Runtime, files: &[&Path]) -> anyhow::Re
         }
         (Runtime::Crio, _) => {
             "to take effect: systemctl reload crio (podman, buildah and skopeo read it at every \
-             start)".to_owned()
+             start)"
+                .to_owned()
         }
     })
 }

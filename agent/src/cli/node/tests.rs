@@ -16,19 +16,16 @@ mod docker;
 mod probe;
 mod rancher;
 
-const CONFIG: &str =
-    "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
+const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
      {insecure_http: true}}\n";
 
 /// The same, where the agent asks the mirror of [`OTHERS`].
-const VIA: &str =
-    "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
+const VIA: &str = "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
      {insecure_http: true}, registry.example.org: {via: \"https://a.example\"}}\n";
 
 const HOSTS: &str = "/etc/containerd/certs.d/registry.example.org/hosts.toml";
 /// Somebody's settings: a mirror, and how it is to be asked.
-const OTHERS: &str =
-    "# ours\nserver = \"https://registry.example.org\"\n\n# first of all\n\
+const OTHERS: &str = "# ours\nserver = \"https://registry.example.org\"\n\n# first of all\n\
      [host.\"https://a.example\"]\n  capabilities = [\"pull\"] # only\n  \
      [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
 
