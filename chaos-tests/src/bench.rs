@@ -1,14 +1,16 @@
-//! The benchmark: how long a rollout takes, against the bound that its links set and against others on the same links.
+//! The benchmark. It compares the duration of a rollout with the bound set by the links, and with
+//! other tools on the same links.
 //!
-//! `args` says what is asked for, `series` lets the contestants take turns and repeats what the machine was too busy for, `play`
-//! is one run: a world of the lab, Debian's docker-registry, shaped links, one team of `contestants`, clients that begin
-//! together. `figures` turns what was measured into ratios, for nothing else can be compared between machines.
+//! - `args` parses the command line.
+//! - `series` alternates the contestants and repeats runs during which the machine was too busy.
+//! - `play` performs one run: a lab world, Debian's docker-registry, shaped links, one of the
+//!   `contestants`, and clients that start together.
+//! - `figures` turns measurements into ratios, which are comparable between machines.
+//! - `fast` separately measures one node on unlimited links, and `links` the cost of the links
+//!   alone.
 //!
-//! Two are apart from all that: `fast` is one node on links that hold nobody back; `links` is what the links cost by
-//! themselves.
-//!
-//! Not here: thresholds. What the figures should be stands in `docs/benchmarks.md`, and a machine with two cores misses some
-//! of it for want of cores.
+//! The benchmark has no thresholds. The targets are in `docs/benchmarks.md`, and a two-core machine
+//! misses some of them for lack of CPU.
 
 mod args;
 mod contestants;
@@ -32,7 +34,7 @@ use clap::{CommandFactory as _, Parser as _};
 use crate::lab::world;
 use args::{Arguments, Command};
 
-/// Does what the command line asks for.
+/// Runs the benchmark as the command line specifies.
 pub async fn main() -> Result<ExitCode> {
     let Arguments { rollout, command } = Arguments::parse();
     match (rollout, command) {

@@ -1,9 +1,9 @@
-//! What a registry has to do, by the [distribution specification] of the Open Container Initiative (1.1), asked of any base
-//! URL: pulls, the ways of asking for a part of a blob, pushes, mounts, referrers, deletion.
+//! A conformance suite for the OCI [distribution specification] 1.1 that runs against any base URL.
+//! It covers pulls, ranges, pushes, mounts, referrers and deletion.
 //!
-//! A [`Verdict`] holds, beside whether the case came out as specified, every answer in names that do not depend on the run.
-//! So the same registry can be asked by two ways, directly and through an agent, and must get equal verdicts case by case,
-//! whatever it supports.
+//! A [`Verdict`] holds a case's outcome and all its responses, with run-specific values replaced by
+//! names. A registry must therefore yield equal verdicts directly and through an agent, regardless
+//! of the features that it supports.
 //!
 //! [distribution specification]: https://github.com/opencontainers/distribution-spec/blob/v1.1.0/spec.md
 
@@ -32,42 +32,44 @@ pub use args::main;
 pub(crate) use args::{Arguments, suite};
 pub use talk::Answer;
 
-/// A blob that is worth asking for parts of has so many bytes, and one that is read several times not too many.
+/// Usable layer sizes: large enough for ranges, small enough to read several times.
 const LAYER_BYTES: std::ops::RangeInclusive<u64> = 256..=64 << 20;
 
-/// What is asked about.
+/// The content to test with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// Content that is pushed. Another repository with the same content is new to the registry, and none to caches.
+    /// Content that the suite pushes. The same seed in another repository is new to the registry
+    /// but not to caches.
     Pushed {
-        /// What the content follows from. Runs that are compared have seeds of one length.
+        /// The seed for the content. Runs to be compared need seeds of equal length.
         seed: String,
-        /// Where to; a second repository's name begins with this one's. Likewise of one length.
+        /// The target repository, and the prefix of a second one. Runs to be compared need names of
+        /// equal length.
         repository: String,
     },
-    /// An image that is there, by repository and tag. Nothing is pushed and nothing deleted.
+    /// An existing image, by repository and tag. Nothing is pushed or deleted.
     There(String, String),
 }
 
-/// How a case came out.
+/// The outcome of a case.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// As specified.
+    /// The registry behaves as specified.
     Conforms,
-    /// The registry does without something that it need not have.
+    /// The registry lacks an optional feature.
     Unsupported(String),
-    /// Otherwise than specified.
+    /// The registry violates the specification.
     Violates(String),
 }
 
 /// One case's result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// The case.
+    /// The name of the case.
     pub case: String,
-    /// How it came out.
+    /// The outcome of the case.
     pub outcome: Outcome,
-    /// What was said on the way.
+    /// The requests and responses of the case.
     pub answers: Vec<Answer>,
 }
 
@@ -85,7 +87,7 @@ type Running<'a> = Pin<Box<dyn Future<Output = Result<(), Flaw>> + Send + 'a>>;
 
 struct Case {
     name: &'static str,
-    /// Whether it needs content of this suite in the registry.
+    /// Whether the case needs to push the suite's own content.
     pushes: bool,
     run: for<'a> fn(&'a mut Talk) -> Running<'a>,
 }
@@ -107,7 +109,8 @@ macro_rules! case {
     };
 }
 
-/// In their order: what is pushed is pulled then, parts of the layer before the whole and after it, and deleted at last.
+/// The cases in order: pushes, pulls, then deletions. Ranges are read both before and after the
+/// whole layer.
 const CASES: &[Case] = &[
     case!("base", pull, pull::base),
     case!("blob-post-put", push, push::post_and_put),
@@ -162,10 +165,10 @@ const CASES: &[Case] = &[
     case!("delete-blob", push, push::delete_blob),
 ];
 
-/// Runs all cases that the subject admits.
+/// Runs all cases that apply to the subject.
 ///
 /// # Errors
-/// If an image that should be there cannot be read. Whatever a case comes upon is in its verdict.
+/// Fails if an existing image cannot be read. Errors within a case go into its verdict.
 pub async fn run(target: &Target, subject: &Subject) -> Result<Vec<Verdict>> {
     let session = Arc::new(match subject {
         Subject::Pushed { seed, repository } => made(target, seed, repository),
@@ -197,7 +200,7 @@ pub async fn run(target: &Target, subject: &Subject) -> Result<Vec<Verdict>> {
     Ok(verdicts)
 }
 
-/// What two ways to one registry do not have in common, a line for each case.
+/// Compares the verdicts from two routes to one registry and returns a line per differing case.
 #[must_use]
 pub fn differences(own: &[Verdict], other: &[Verdict]) -> Vec<String> {
     let mut lines = Vec::new();
@@ -238,7 +241,7 @@ fn made(target: &Target, seed: &str, repository: &str) -> Session {
     }
 }
 
-/// Reads an image that is there: the first of an index, and a layer of it.
+/// Reads an existing image, or the first image of an index, and one of its layers.
 async fn found(target: &Target, repository: &str, tag: &str) -> Result<Session> {
     let manifest = |reference: &str| format!("/v2/{repository}/manifests/{reference}");
     let mut reference = tag.to_owned();

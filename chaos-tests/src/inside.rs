@@ -1,4 +1,5 @@
-//! What lab and benchmark run inside of hosts: the very program that they are, which is thus the only one that a host needs.
+//! Subcommands that the lab and the benchmark run inside hosts. They re-execute the current binary,
+//! so a host needs no other program.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,13 +14,13 @@ use crate::bench::tracker;
 use crate::conformance;
 use crate::lab::{client, origin};
 
-/// Begun by [`crate::lab::netns::Host::run_inside`].
+/// A subcommand started by [`crate::lab::netns::Host::run_inside`].
 #[derive(Debug, Subcommand)]
 pub(crate) enum Inside {
-    /// A client of images, with its order in JSON
+    /// An image client, with its order as JSON
     #[command(hide = true)]
     Client { order: String },
-    /// The registry that counts, with the images of a layout
+    /// The counting registry, serving the images of a layout
     #[command(hide = true)]
     Origin {
         address: SocketAddr,
@@ -28,14 +29,14 @@ pub(crate) enum Inside {
     /// The conformance suite
     #[command(hide = true)]
     Suite(Box<conformance::Arguments>),
-    /// A client of aria2 or rqbit, which begins so many microseconds after 1970, or at once
+    /// A client of aria2 or rqbit that starts at a Unix time in microseconds, or immediately
     #[command(hide = true)]
     Join {
         api: Api,
         torrent: PathBuf,
         at: Option<u64>,
     },
-    /// The tracker of aria2 and rqbit
+    /// The tracker for aria2 and rqbit
     #[command(hide = true)]
     Tracker { address: SocketAddr },
 }

@@ -1,11 +1,13 @@
-//! The lab: one machine, many hosts.
+//! The lab: many hosts on one machine.
 //!
-//! A `World` is what one case needs: a router in a namespace of its own, a namespace per host, a directory for everything that
-//! is written. Hosts run a registry, agents and clients; the `oracle` says whether what was counted is what the design
-//! promises. Everything that a world starts ends with it, also after a failure, Ctrl-C or, at the next run, a `kill -9`; two
-//! labs on one machine do not meet, since every name holds the process id.
+//! Each case gets a `World`: a router in its own network namespace, one namespace per host, and a
+//! directory for all files. Hosts run a registry, agents and clients. The `oracle` checks the
+//! counters against the design's promises.
 //!
-//! Simulation (virtual time, thousands of nodes) is in `sim`.
+//! A world stops everything that it started, even after a failure or Ctrl-C. The next run cleans up
+//! after a `kill -9`. Every name contains the process ID, so two labs can share a machine.
+//!
+//! The simulator, with virtual time and thousands of nodes, is in `sim`.
 
 pub(crate) mod cases;
 pub(crate) mod runner;
@@ -49,7 +51,7 @@ use clap::Parser;
 use crate::inside::Inside;
 use command::{absolute, beside};
 
-/// Real clients against real agents, in network namespaces. Runs as root
+/// Run real clients against real agents in network namespaces. Needs root
 #[derive(Debug, Parser)]
 #[command(
     name = "lab",
@@ -57,17 +59,17 @@ use command::{absolute, beside};
     disable_help_subcommand = true
 )]
 struct Arguments {
-    /// Runs the cases whose names contain this; without it all but those on demand
+    /// Run only the cases whose names contain this; by default all except the on-demand ones
     #[arg(default_value = "")]
     filter: String,
-    /// The agent
+    /// Path of the agent binary
     #[arg(long, value_name = "FILE", default_value_os_t = beside("darter"), value_parser = absolute)]
     darter: PathBuf,
     #[command(subcommand)]
     inside: Option<Inside>,
 }
 
-/// Does what the command line asks for.
+/// Runs the lab as the command line specifies.
 pub async fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     match arguments.inside {

@@ -1,7 +1,8 @@
-//! Tests that one process cannot hold: real agents, a real registry and real clients, each in a network namespace.
+//! Multi-process tests: real agents, a real registry and real clients, each in a network namespace.
 //!
-//! Nothing here is linked into the agent, and the agent is only ever used as a binary. The [lab](mod@lab) says whether what it
-//! promises holds, the [benchmark](mod@bench) how good it is. The [`conformance`] suite is for any registry.
+//! Nothing here is linked into the agent, which is only used as a binary. The [lab](mod@lab) checks
+//! the agent's promises, and the [benchmark](mod@bench) measures its performance. The
+//! [`conformance`] suite works with any registry.
 
 pub mod bench;
 pub mod conformance;

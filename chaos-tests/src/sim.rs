@@ -1,21 +1,23 @@
-//! The simulator: thousands of nodes under a virtual clock, on one thread.
+//! The simulator: thousands of nodes on one thread, in virtual time.
 //!
-//! What is decided is decided by crate `swarm` as it is: nodes are [`darter_swarm::node::Node`], without a switch for simulation and
-//! without a picker of the simulator's own. What is made up here is the world around them: links, a registry,
-//! clients that read in order, gossip that tells of the dead, and whatever goes wrong.
+//! The unmodified `swarm` crate makes all decisions. Nodes are [`darter_swarm::node::Node`], with
+//! no simulation switch and no separate piece picker. This module models their environment: links,
+//! a registry, clients that read in order, failure detection and faults.
 //!
-//! - [`scenario`] is what can be asked for, [`plan`] what was drawn from its seed;
-//! - [`agenda`] is the clock, [`links`] what bytes take, [`event`] what can happen;
-//! - [`world`] holds all of it; [`node`] is what nodes hear and say, [`client`] what their clients read, [`transfer`] how pieces move, [`disturb`]
-//!   what goes wrong;
-//! - [`report`] is the outcome, [`trace`] a record of every event, [`sweep`] many runs as a table and plots.
+//! - [`scenario`] has the parameters, and [`plan`] the random choices from the seed.
+//! - [`agenda`] is the clock, [`links`] the network and [`event`] the event types.
+//! - [`world`] holds the state. [`node`] handles messages, [`client`] reads, [`transfer`] moves
+//!   pieces and [`disturb`] injects faults.
+//! - [`report`] is the result, [`trace`] records every event, and [`sweep`] tabulates and plots
+//!   many runs.
 //!
-//! The same scenario gives the same outcome, byte for byte: nothing depends on the machine's clock, on addresses or on the
-//! order of a hash map.
+//! The same scenario gives the same result byte for byte. Nothing depends on the machine's clock,
+//! on addresses or on the order of a hash map.
 //!
-//! Not simulated: packets, congestion control, CPU and disk; foca (members share one view, and hear of the dead after the
-//! time that gossip takes). Links are shared chunk by chunk, so that a link which is full on one side leaves the other side's
-//! capacity to others, as TCP and QUIC do. Messages are late by the latency and do not wait behind bytes.
+//! Packets, congestion control, CPU and disk are not simulated. Neither is foca: members share one
+//! view and learn of a death after a gossip delay. Links are shared chunk by chunk, so a flow that
+//! is limited at one end leaves capacity at the other end to other flows, as with TCP and QUIC.
+//! Messages take the latency and do not queue behind data.
 
 pub mod agenda;
 pub mod client;
@@ -36,7 +38,7 @@ pub use scenario::Scenario;
 
 use world::World;
 
-/// Plays a scenario to its end. `observe` sees every event before it happens.
+/// Runs a scenario to completion. `observe` sees every event before it is handled.
 #[must_use]
 pub fn play(scenario: &Scenario, observe: &mut dyn FnMut(agenda::Nanos, &event::Event)) -> Report {
     let mut world = World::new(scenario);

@@ -1,6 +1,7 @@
-//! `darter node configure`: whatever a runtime's file says, it is refused or keeps all that it says, and undoing is exact.
+//! `darter node configure` either rejects a runtime's file or preserves all its settings, and
+//! `--undo` restores it exactly.
 //!
-//! The files stand in a folder of the target's own, in memory where the system has such a place.
+//! The files are in a temporary directory, in memory if the system supports that.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +14,7 @@ use darter_agent::cli::node::args::{NodeConfigureArgs, Runtime};
 use darter_agent::cli::{GenCaArgs, node};
 use tempfile::TempDir;
 
-/// Where folders are in memory.
+/// A memory-backed directory.
 const MEMORY: &str = "/dev/shm";
 
 const REGISTRY: &str = "registry.example.org";
@@ -21,7 +22,7 @@ const REGISTRY: &str = "registry.example.org";
 const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\nregistries: {registry.example.org: {via: \
                       \"https://a.example\"}}\nhijack: {cert: CERT, key: KEY, hosts: [registry.example.org]}\n";
 
-/// Whose file is there already, and whether the agent is written into it.
+/// The runtime, the path of its existing file, and whether the command edits that file.
 const FILES: [(Runtime, &str, bool); 8] = [
     (
         Runtime::Containerd,
@@ -49,7 +50,7 @@ const FILES: [(Runtime, &str, bool); 8] = [
     ),
 ];
 
-/// The agent's CA, certificate and key.
+/// The certificate and key of the agent's CA.
 static CA: LazyLock<[String; 2]> = LazyLock::new(|| {
     let folder = folder();
     let hosts = vec![REGISTRY.parse().unwrap()];
@@ -63,7 +64,7 @@ static CA: LazyLock<[String; 2]> = LazyLock::new(|| {
     [CERT_FILE, KEY_FILE].map(|name| fs::read_to_string(folder.path().join(name)).unwrap())
 });
 
-/// A byte that says which file it is, and what it says.
+/// The input is a byte that selects the file, followed by the file's content.
 pub(crate) fn check(input: &[u8]) {
     let Some((&which, text)) = input.split_first() else {
         return;
@@ -90,7 +91,7 @@ pub(crate) fn check(input: &[u8]) {
             str::from_utf8(text).unwrap(),
             fs::read_to_string(&path).unwrap(),
         );
-        // Spaces between words of TOML may go.
+        // Whitespace between TOML tokens may change.
         let words = |line: &str| line.split_whitespace().collect::<String>();
         let mut lines = is.lines().map(words);
         let lost = was
@@ -132,7 +133,7 @@ fn args(runtime: Runtime, agent: &Path, root: &Path) -> NodeConfigureArgs {
         no_proxy: Vec::new(),
         probe: None,
         pull: None,
-        // Nobody is asked.
+        // Skip the probe.
         force: true,
         undo: false,
         root: root.to_owned(),
@@ -145,7 +146,7 @@ fn folder() -> TempDir {
         .unwrap()
 }
 
-/// Every file with what it says and its permissions, and every folder.
+/// Returns all files and directories with their contents and permissions.
 fn everything(root: &Path) -> BTreeMap<PathBuf, (Option<Vec<u8>>, u32)> {
     let (mut found, mut folders) = (BTreeMap::new(), vec![root.to_owned()]);
     while let Some(folder) = folders.pop() {

@@ -1,4 +1,4 @@
-//! What members say on streams: frames mean the same when they are written again, and none makes a home or a pull fail.
+//! Stream frames between members survive a round trip, and none crashes a home or a pull.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -21,10 +21,10 @@ use darter_transport::FRAME_BYTES_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Frames of one input.
+/// Limit on frames per input.
 const FRAMES_MAX: usize = 32;
 
-/// Frames as on a stream, each with a byte in front that says of what kind it is and who says it.
+/// The input is a sequence of frames, each preceded by a byte that selects its kind and sender.
 pub(crate) fn check(input: &[u8]) {
     let mut listener = Listener::new();
     let mut rest = input;
@@ -39,20 +39,20 @@ pub(crate) fn check(input: &[u8]) {
     }
 }
 
-/// Reads a frame. What it says is the same once more.
+/// Decodes a frame and checks that it survives a round trip.
 fn read<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &[u8]) -> Option<T> {
     let message: T = frame(body)?;
-    // A sender may waste bytes on numbers, and then fill a frame that has less to say.
+    // Compare messages, not bytes: a sender may encode numbers with more bytes than necessary.
     let again = framed(&message).unwrap();
     assert_eq!(frame(&again[4..]).as_ref(), Some(&message));
     Some(message)
 }
 
-/// A node that is getting a task and is home of others.
+/// A node that pulls one task and is the home of others.
 struct Listener {
     node: Node,
     now: Instant,
-    /// The number of its last question, which an answer names.
+    /// The number of its last request, which a reply refers to.
     asked: u64,
 }
 
@@ -124,7 +124,7 @@ impl Listener {
         self.settle();
     }
 
-    /// Whatever it answers fits into a frame.
+    /// Drains the node's outputs and checks that each fits into a frame.
     fn settle(&mut self) {
         while let Some(output) = self.node.poll_output() {
             let Output::Send { message, .. } = output else {

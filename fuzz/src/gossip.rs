@@ -1,4 +1,4 @@
-//! Gossip: datagrams of strangers change nothing, and no word of a member makes another fail.
+//! Gossip: datagrams from non-members have no effect, and no message from a member crashes another.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,13 +14,13 @@ use darter_tracker::{Digest, EventBody, Geometry, PieceSize, Role, TaskId};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-/// How long a member goes on after what it has heard: probes fail in that time, and suspects die.
+/// The time to run on after the input, long enough for probes to fail and suspects to die.
 const AFTERWARDS: Duration = Duration::from_secs(20);
 
-/// Words of one input.
+/// Limit on messages per input.
 const WORDS_MAX: usize = 8;
 
-/// What another member says: each word has its length in two bytes in front.
+/// The input is a sequence of messages from another member, each with a two-byte length prefix.
 pub(crate) fn check(input: &[u8]) {
     let mut now = Instant::now();
     let (mut member, mut other) = (member(1), Speaker::new(2));
@@ -61,7 +61,7 @@ pub(crate) fn check(input: &[u8]) {
     }
 }
 
-/// What it says to others, and whom it knows.
+/// Checks a member's outgoing datagrams and its member list.
 fn look(member: &mut Membership) {
     while let Some((to, datagram)) = member.poll_transmit() {
         assert!(datagram.len() <= DATAGRAM_BYTES_MAX);
@@ -104,7 +104,7 @@ fn member(number: u8) -> Membership {
     Membership::new(me, keys(), node, StdRng::seed_from_u64(u64::from(number))).unwrap()
 }
 
-/// Somebody with the cluster's secret who says and hears plaintexts.
+/// A peer that has the cluster secret and exchanges raw plaintexts.
 struct Speaker {
     number: u8,
     sealer: Sealer,
@@ -123,7 +123,7 @@ impl Speaker {
         }
     }
 
-    /// Proves to a member that this is no recording.
+    /// Completes a member's replay challenge.
     fn introduce(&mut self, member: &mut Membership, now: Instant) {
         let hello = self.sealer.seal(b"").unwrap();
         let _ = member.handle_datagram(address(self.number), &hello, now);
@@ -137,7 +137,7 @@ impl Speaker {
         }
     }
 
-    /// What a member has said to anybody. It is asked to prove itself where that is needed.
+    /// Decrypts a member's datagram, challenging the member first if necessary.
     fn overhear(&mut self, member: &mut Membership, datagram: &[u8], now: Instant) -> Vec<Vec<u8>> {
         match self
             .opener
@@ -153,7 +153,7 @@ impl Speaker {
     }
 }
 
-/// What two members say to each other in their first minute.
+/// Returns the messages that two members exchange in their first minute.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let start = Instant::now();
     let (mut members, mut ear) = ([member(2), member(4)], Speaker::new(9));
@@ -188,7 +188,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             }
         }
     }
-    // Words of one kind and length differ in numbers alone.
+    // Messages of the same kind and length differ only in numbers.
     let mut kinds = BTreeSet::new();
     said.retain(|word| kinds.insert((word.first().copied(), word.len())));
     let words: Vec<Vec<u8>> = said

@@ -1,4 +1,4 @@
-//! Indexes of `darter get --recursive`: nothing beside the folder is asked for, nor written.
+//! Index pages for `darter get --recursive`: nothing outside the directory is requested or written.
 
 use std::path::Component;
 
@@ -27,7 +27,7 @@ pub(crate) fn check(input: &[u8]) {
             !path.to_string_lossy().contains(char::is_control),
             "{path:?}"
         );
-        // Links are found again as they are.
+        // A link survives a round trip.
         let again = links(
             &index,
             &format!("<a href=\"{}\">", url.as_str().replace('&', "&amp;")),

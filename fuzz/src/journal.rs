@@ -1,10 +1,10 @@
-//! The cache's journal: what is read is what was written, byte for byte.
+//! The cache's journal: decoded records match the written bytes exactly.
 
 use darter_tracker::{Digest, Geometry, PieceDigest, PieceProof, PieceSize, Signer, TaskId};
 
 use crate::parsers::{journal, read_journal};
 
-/// Bytes of a journal, as they are on the disk.
+/// The input is a journal file.
 pub(crate) fn check(input: &[u8]) {
     let Some((geometry, pieces, length_max)) = read_journal(&task(), input) else {
         return;
@@ -20,7 +20,7 @@ pub(crate) fn check(input: &[u8]) {
             "{piece:?} of {}",
             geometry.pieces()
         );
-        // The record stands where the piece's place is, and says this and nothing else.
+        // The record is at the piece's offset and encodes exactly this proof.
         let alone = journal(&task(), &geometry, &vec![proof; piece.0 as usize + 1]);
         let (from, to) = (at(piece.0 as usize), at(piece.0 as usize + 1));
         assert_eq!(input.get(from..to), alone.get(from..to), "{piece:?}");

@@ -1,9 +1,9 @@
-//! What has to hold for whatever bytes others send: one target for each kind of parser.
+//! Fuzz targets for untrusted input, one per kind of parser.
 //!
-//! A target takes any bytes and panics where something does not hold. Its seeds are made here, by the project's own encoders.
-//! `main` tries the seeds and mutations of them, on any machine and in the same order each time.
+//! A target accepts any bytes and panics if an invariant fails. The project's own encoders generate
+//! the seeds. `main` runs the seeds and their mutations in the same order on every machine.
 //!
-//! Everything happens in memory, or in a folder of the target's own.
+//! Targets work only in memory or in their own temporary directory.
 
 mod configure;
 mod frames;
@@ -17,20 +17,20 @@ mod parsers;
 mod ranges;
 mod requests;
 
-/// A kind of parser, and what has to hold for it.
+/// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// What it is called on the command line.
+    /// Its name on the command line.
     pub name: &'static str,
-    /// Panics where something does not hold for these bytes.
+    /// Panics if an invariant fails for these bytes.
     pub check: fn(&[u8]),
-    /// Good inputs, and those that once were not.
+    /// Valid inputs and regression cases.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Mutations that are replayed: about two seconds' worth.
+    /// The default number of mutations, about two seconds' worth.
     pub mutations: u64,
 }
 
-/// All of them.
+/// All targets.
 pub static TARGETS: [Target; 9] = [
     Target {
         name: "gossip",
@@ -88,7 +88,7 @@ pub static TARGETS: [Target; 9] = [
     },
 ];
 
-/// Texts as inputs.
+/// Converts strings to inputs.
 fn texts<T: AsRef<str>>(texts: impl IntoIterator<Item = T>) -> Vec<Vec<u8>> {
     texts
         .into_iter()

@@ -1,4 +1,4 @@
-//! Replays the seeds of the targets, and mutations of them.
+//! Runs the targets on their seeds and on mutations of them.
 //!
 //! ```text
 //! darter-fuzz                     all targets, as CI does
@@ -37,16 +37,16 @@ fn main() -> ExitCode {
         );
         return ExitCode::FAILURE;
     }
-    // All at once: the longest decides.
+    // Run all targets in parallel.
     let run = |target: Target| {
         Builder::new()
             .name(target.name.to_owned())
             .spawn(move || replay(&target))
     };
     let runs: Vec<_> = targets.into_iter().map(run).collect();
-    // A target's seeds may fail as well, which its thread has said then.
+    // Generating seeds may panic too, in which case the thread has printed the message.
     let told: Vec<_> = runs.into_iter().map(|run| run.ok()?.join().ok()).collect();
-    // Last, behind all that the targets print.
+    // Print the summaries after all output from the targets.
     told.iter()
         .flatten()
         .for_each(|(line, _)| eprintln!("{line}"));
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// What to say of a target, and whether everything holds. The first input that fails ends it.
+/// Runs a target until the first failing input. Returns a summary and whether it passed.
 fn replay(target: &Target) -> (String, bool) {
     let (start, seeds) = (Instant::now(), (target.seeds)());
     let mutations = (0..target.mutations).map(|number| mutation(&seeds, number));

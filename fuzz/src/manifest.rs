@@ -1,4 +1,5 @@
-//! Manifests of registries: what is taken to be in a repository is what every reader finds there.
+//! Manifests: the agent only attributes blobs to a repository that every other parser finds there
+//! too.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,7 @@ use serde_json::{Map, Value};
 
 const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// What a manifest has to say once, as registries in Go read names: in whatever letters.
+/// Keys that must be unique. Registries written in Go compare them case-insensitively.
 const NAMES: [&str; 6] = ["MEDIATYPE", "CONFIG", "LAYERS", "DIGEST", "SIZE", "URLS"];
 
 pub(crate) fn check(input: &[u8]) {
@@ -17,7 +18,7 @@ pub(crate) fn check(input: &[u8]) {
     let digests: BTreeSet<_> = manifest.blobs.iter().map(|blob| blob.digest).collect();
     assert_eq!(digests.len(), manifest.blobs.len(), "a blob is listed once");
     assert!(manifest.blobs.iter().all(|blob| blob.size > 0));
-    // A number that no reader takes is ignored here where nobody needs it.
+    // The agent ignores an invalid number in a field that it does not use.
     let Ok(Value::Object(image)) = serde_json::from_slice(input) else {
         return;
     };
@@ -57,7 +58,7 @@ pub(crate) fn check(input: &[u8]) {
     }
 }
 
-/// A name in the letters that encoding/json of Go compares: the long s and the sign for kelvin are letters as others.
+/// Folds case as Go's encoding/json does, including the long s and the Kelvin sign.
 fn folded(name: &str) -> String {
     name.chars()
         .flat_map(char::to_lowercase)
@@ -83,7 +84,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             r#"{{"schemaVersion":2,"mediaType":"{IMAGE}","config":{a},"layers":[{b},{c},{elsewhere}]}}"#
         ),
         format!(r#"{{"layers":[{a},{a}],"subject":{b}}}"#),
-        // A registry in Go sees no blob here that it has to have.
+        // A registry written in Go sees no required blob here.
         format!(
             r#"{{"layers":[{}]}}"#,
             entry("e", r#","URLs":["https://x/"]"#)

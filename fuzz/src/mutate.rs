@@ -1,20 +1,20 @@
-//! Changes good inputs, the same way each time: what libFuzzer does, without knowing how far an input gets.
+//! Deterministic mutation of seeds, like libFuzzer without coverage feedback.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// Changes of one input, at the most.
+/// Limit on changes per input.
 const CHANGES_MAX: usize = 5;
 
-/// Bytes that are inserted or removed at a time, at the most.
+/// Limit on bytes inserted or removed per change.
 const RUN_MAX: usize = 24;
 
-/// Bytes at which lengths, signs and texts turn into something else.
+/// Boundary values for lengths, signs and text.
 const EDGES: [u8; 12] = [
     0, 1, 0x7f, 0x80, 0xff, b' ', b'\n', b'/', b'%', b':', b'"', b'-',
 ];
 
-/// The input that `number` stands for.
+/// Returns the mutation with this number.
 #[must_use]
 pub fn mutation(seeds: &[Vec<u8>], number: u64) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(number);
@@ -38,7 +38,7 @@ fn change(input: &mut Vec<u8>, seeds: &[Vec<u8>], rng: &mut StdRng) {
             drop(input.splice(run.end..run.end, again));
         }
         5 => input.truncate(at),
-        // Something that stands elsewhere: words of a text get to other places.
+        // Splice in part of a seed, which moves tokens to new positions.
         _ => {
             let other = pick(seeds, rng);
             let from = rng.random_range(0..=other.len());

@@ -1,4 +1,5 @@
-//! Digests, tasks, hosts and paths: each has one spelling, so that nobody can mean another thing by it than the agent.
+//! Digests, tasks, hosts and paths each have one spelling, so that no other party can read them
+//! differently.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
@@ -27,14 +28,14 @@ pub(crate) fn check(input: &[u8]) {
     path(text);
 }
 
-/// What is written as it was read means the same.
+/// Checks that a parsed value survives a round trip.
 fn comes_back<T: FromStr + Display + Debug + PartialEq>(text: &str) {
     if let Ok(value) = text.parse::<T>() {
         assert_eq!(value.to_string().parse().ok(), Some(value), "{text:?}");
     }
 }
 
-/// Whatever is judged a blob or a manifest has exactly the path that its name makes.
+/// Checks that a blob or manifest path is exactly the canonical path of its name.
 fn path(text: &str) {
     let (name, rest) = match route(text) {
         Route::Blob(name, digest) => (name, format!("/blobs/{digest}")),

@@ -1,7 +1,7 @@
-//! The agent's parsers as the targets need them, private ones among them.
+//! Wrappers around the agent's parsers, including private ones.
 //!
-//! Each function reads bytes as the agent does, and gives what came of it in public types. Not here: what has to hold for that;
-//! the targets say it.
+//! Each function parses bytes as the agent does and returns public types. The targets check the
+//! invariants.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -17,8 +17,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::AsyncRead;
 use url::Url;
 
-// These files need nothing of the modules around them, so they are read once more, and stay private where they belong.
-// Not every function of theirs is used here.
+// These files are self-contained, so they are compiled again here and stay private in their crates.
+// Some of their functions are unused here.
 #[allow(dead_code)]
 #[path = "../../agent/store/src/journal.rs"]
 mod journal;
@@ -29,32 +29,34 @@ mod range;
 #[path = "../../agent/proxy/src/route.rs"]
 mod route;
 
-/// The message of a frame, without the length in front.
+/// Decodes a frame without its length prefix.
 pub fn frame<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     darter_transport::decode(body).ok()
 }
 
-/// A frame, with the length in front; none if it would be too long.
+/// Encodes a frame with its length prefix. Returns `None` if it is too long.
 pub fn framed<T: Serialize>(message: &T) -> Option<Vec<u8>> {
     darter_transport::encode(message).ok().map(Vec::from)
 }
 
-/// Where a CONNECT wants to go.
+/// Returns the target of a CONNECT.
 pub fn tunnel_target(uri: &Uri) -> Option<Endpoint> {
     Proxy::tunnel_target(uri)
 }
 
-/// Whether a request is passed on, as far as its head tells.
+/// Returns whether the proxy accepts a request's head.
 pub fn admits<B: Body>(request: &Request<B>) -> bool {
     Proxy::admits(request)
 }
 
-/// A client's bytes as they are watched, and whether a head had both a length and a coding.
+/// Wraps a client stream. The closure returns whether a head had both a length and a transfer
+/// coding.
 pub fn watch<I: AsyncRead>(io: I) -> (impl AsyncRead, impl Fn() -> bool) {
     Proxy::watch(io)
 }
 
-/// What a Range header asks for of so many bytes: nothing where it is refused, or left to the registry; an empty list for the whole.
+/// Resolves a `Range` header against a length. Returns `None` if it is rejected or left to the
+/// registry, and an empty list for the whole blob.
 pub fn ranges(header: &str, length: u64) -> Option<Vec<Range<u64>>> {
     match range::parse(header) {
         range::Wanted::Whole => Some(Vec::new()),
@@ -64,27 +66,27 @@ pub fn ranges(header: &str, length: u64) -> Option<Vec<Range<u64>>> {
     }
 }
 
-/// The bytes and the total of a registry's `Content-Range`.
+/// Returns the range and total of a registry's `Content-Range`.
 pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, u64)> {
     upstream::content_range(headers)
 }
 
-/// Where the links of a folder's index lead, and where they would stand below a folder `in`.
+/// Returns the links of an index page, each with its local path under a directory `in`.
 pub fn links(index: &Url, html: &str) -> Vec<(Url, PathBuf)> {
     darter_tools::get::leads(index, html)
 }
 
-/// What a path is about.
+/// The kind of resource that a path names.
 pub enum Route {
     /// A blob of a repository.
     Blob(String, Digest),
-    /// A manifest of a repository, and its tag unless it is named by a digest.
+    /// A manifest of a repository, with its tag or digest.
     Manifest(String, Option<String>, Option<Digest>),
-    /// Nothing that the swarm has to do with.
+    /// A path that the swarm does not handle.
     Other,
 }
 
-/// Judges the path of a request.
+/// Classifies a request path.
 pub fn route(path: &str) -> Route {
     match route::route(path) {
         route::Route::Blob { name, digest } => Route::Blob(name, digest),
@@ -95,7 +97,7 @@ pub fn route(path: &str) -> Route {
     }
 }
 
-/// A journal for a blob that is cut in this way and has these pieces.
+/// Encodes a journal for a blob with this layout and these pieces.
 pub fn journal(task: &TaskId, geometry: &Geometry, pieces: &[PieceProof]) -> Vec<u8> {
     let records = (0..)
         .zip(pieces)
@@ -107,7 +109,7 @@ pub fn journal(task: &TaskId, geometry: &Geometry, pieces: &[PieceProof]) -> Vec
         .concat()
 }
 
-/// What the bytes of a journal say, and how long it may get.
+/// Decodes a journal and returns its maximum length too.
 pub fn read_journal(
     task: &TaskId,
     bytes: &[u8],

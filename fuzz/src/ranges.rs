@@ -1,10 +1,10 @@
-//! `Range` of clients and `Content-Range` of registries: what they mean lies within the blob.
+//! A client's `Range` and a registry's `Content-Range` always resolve to bytes within the blob.
 
 use crate::parsers::{content_range, ranges};
 use http::header::CONTENT_RANGE;
 use http::{HeaderMap, HeaderValue};
 
-/// The blob's length in eight bytes, and a header.
+/// The input is the blob's length in eight bytes, followed by a header value.
 pub(crate) fn check(input: &[u8]) {
     let Some((length, header)) = input.split_first_chunk() else {
         return;

@@ -1,4 +1,4 @@
-//! Heads of clients' requests: nothing is passed on that another reader could take for another request.
+//! Request heads: the proxy forwards nothing that another parser could read as a different request.
 
 use std::io;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, ReadBuf, copy, join, sink};
 
-/// What a connection brings, behind a byte that says how many bytes come at a time.
+/// The input is a byte that sets the read size, followed by the bytes of a connection.
 pub(crate) fn check(input: &[u8]) {
     let Some((&step, bytes)) = input.split_first() else {
         return;
@@ -37,7 +37,7 @@ pub(crate) fn check(input: &[u8]) {
     });
 }
 
-/// Whether a head with a length and a coding is found.
+/// Returns whether any head has both a length and a transfer coding.
 async fn watched(bytes: &[u8], step: usize) -> bool {
     let (io, twice) = watch(Steps {
         left: bytes,
@@ -47,7 +47,7 @@ async fn watched(bytes: &[u8], step: usize) -> bool {
     twice()
 }
 
-/// The requests that come, each with its body; nothing in the place of one that is refused.
+/// Returns each request with its body, or `None` for a rejected one.
 async fn served(bytes: &[u8], step: usize) -> Vec<Option<(Request<()>, Bytes)>> {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let (io, twice) = watch(Steps {
@@ -67,13 +67,13 @@ async fn served(bytes: &[u8], step: usize) -> Vec<Option<(Request<()>, Bytes)>> 
         }
     });
     let io = TokioIo::new(join(Box::pin(io), sink()));
-    // A connection that breaks has said what it had to say.
+    // A connection error just ends the input.
     let _ = http1::Builder::new().serve_connection(io, service).await;
     let requests = requests.lock().unwrap();
     requests.clone()
 }
 
-/// Compares a connection's first request with what a reader finds who knows lines and colons alone.
+/// Compares a connection's first request with the result of a naive line-based parser.
 fn alike(request: &Request<()>, body: &Bytes, bytes: &[u8]) {
     let start = bytes
         .iter()
@@ -126,7 +126,7 @@ fn alike(request: &Request<()>, body: &Bytes, bytes: &[u8]) {
     }
 }
 
-/// Bytes that come a few at a time.
+/// A reader that returns a few bytes at a time.
 struct Steps<'a> {
     left: &'a [u8],
     step: usize,

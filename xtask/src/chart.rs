@@ -1,4 +1,5 @@
-//! The Helm chart says what the kustomizations say: both are rendered and compared, object by object.
+//! Checks that the Helm chart matches the kustomizations, by rendering both and comparing the
+//! objects.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,7 +10,7 @@ use serde_json::Value;
 
 use crate::step::{output, root};
 
-/// Values of the chart, and the kustomization that they stand for.
+/// Each kustomization with the equivalent chart values.
 const ALIKE: [(&str, &[&str]); 5] = [
     (".", &[]),
     (
@@ -24,7 +25,7 @@ const ALIKE: [(&str, &[&str]); 5] = [
     ("overlays/selinux", &["selinux=true"]),
 ];
 
-/// What no kustomization has.
+/// Chart values that have no kustomization.
 const OWN: &[&str] = &[
     "alerts.enabled=true",
     "containerd=k3s",
@@ -45,7 +46,7 @@ const OWN: &[&str] = &[
     "config.registries.registry\\.example\\.org.ca_file=/etc/darter/config/a.crt",
 ];
 
-/// Compares the chart with the kustomizations, of which `rendered` has the text, and returns all that it rendered.
+/// Compares the chart with the `rendered` kustomizations and returns all renderings of the chart.
 pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec<String>> {
     let chart = root()?.join("deploy/chart");
     refuse_without_secret(helm, &chart)?;
@@ -86,7 +87,7 @@ fn render(helm: &str, chart: &Path, values: &[&str]) -> Result<String> {
     output(&mut command)
 }
 
-/// Probes, Service and NetworkPolicy name the ports of the configuration.
+/// Checks that the probes, Service and NetworkPolicy follow the configured ports.
 fn follow_ports(helm: &str, chart: &Path) -> Result<()> {
     let ports = [
         ("peer", "15001", "7001"),
@@ -109,7 +110,8 @@ fn follow_ports(helm: &str, chart: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Where no cluster can say whether there is a secret already, none may be made: it would be another one each time.
+/// Checks that the chart generates no secret without a cluster to look it up in, since it would
+/// change on every render.
 fn refuse_without_secret(helm: &str, chart: &Path) -> Result<()> {
     let refused = Command::new(helm)
         .args(["template", "darter"])
@@ -126,8 +128,8 @@ fn refuse_without_secret(helm: &str, chart: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The objects by kind and name, without what may differ: the order of lists, namespaces that the client adds, hashes in names,
-/// and what makes pods start anew.
+/// Returns the objects by kind and name, ignoring list order, namespaces, hashes in names and the
+/// annotations that restart pods.
 fn objects(text: &str) -> Result<Value> {
     let mut text = text.to_owned();
     let parse = |text: &str| {
@@ -158,7 +160,7 @@ fn objects(text: &str) -> Result<Value> {
         }
         if let Some(config) = object.pointer_mut("/data/agent.yaml") {
             let mut read: Value = serde_saphyr::from_str(config.as_str().unwrap_or_default())?;
-            // The overlay leaves the hosts to who applies it.
+            // The overlay leaves the hosts to the operator.
             read.as_object_mut().map(|read| read.remove("hijack"));
             *config = read;
         }
@@ -181,7 +183,7 @@ fn sort(value: &mut Value) {
     }
 }
 
-/// The first place where two values are not the same.
+/// Returns the first difference between two values.
 fn difference(at: &str, one: &Value, other: &Value) -> Option<String> {
     if let (Value::Object(one), Value::Object(other)) = (one, other) {
         let keys = one

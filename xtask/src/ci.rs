@@ -1,4 +1,4 @@
-//! The gate, cheapest step first.
+//! The CI checks, cheapest first.
 
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ const STEPS: [Step; 7] = [
     ("fuzz", fuzz::all),
 ];
 
-/// Runs all steps, or the one that is named.
+/// Runs all steps, or only the named one.
 pub(crate) fn run(only: Option<&str>) -> Result<()> {
     let steps: Vec<&Step> = STEPS
         .iter()

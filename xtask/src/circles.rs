@@ -1,19 +1,20 @@
-//! No circles among the modules of a crate: each can be understood after those that it uses.
+//! Forbids cycles between the modules of a crate, so that each can be read after its dependencies.
 
 use std::collections::BTreeSet;
 
-/// The lab and the benchmark start themselves inside of hosts, so their command line leads back to where it is used.
+/// This crate is exempt. The lab and the benchmark re-execute themselves inside hosts, so their
+/// command line forms a cycle.
 const FREE: &str = "chaos-tests";
 
 /// Crate and module.
 type Module = (String, String);
 
-/// Which module uses which. Tests may use all.
+/// The dependencies between modules, excluding tests.
 #[derive(Default)]
 pub(crate) struct Uses(BTreeSet<(Module, Module)>);
 
 impl Uses {
-    /// Notes what a file of the repository uses.
+    /// Records the modules that a file uses.
     pub(crate) fn note(&mut self, path: &str, text: &str) {
         let Some((room, file)) = path
             .strip_suffix(".rs")
@@ -34,7 +35,7 @@ impl Uses {
             .lines()
             .take_while(|line| !line.starts_with("#[cfg(test)]"));
         for line in code.map(|line| line.split("//").next().unwrap_or_default()) {
-            // What a crate has at its top is of no module.
+            // Items at the crate root belong to no module.
             let used = line
                 .split("crate::")
                 .skip(1)
@@ -45,7 +46,7 @@ impl Uses {
         }
     }
 
-    /// A line for each use that closes a circle.
+    /// Returns a message for each dependency that is part of a cycle.
     pub(crate) fn circles(&self) -> Vec<String> {
         let closing = self.0.iter().filter(|(one, other)| self.leads(other, one));
         let line = |((room, one), (_, other)): &(Module, Module)| {
@@ -56,7 +57,7 @@ impl Uses {
         closing.map(line).collect()
     }
 
-    /// Whether `from` uses `to`, be it by others.
+    /// Returns whether `from` depends on `to`, directly or indirectly.
     fn leads(&self, from: &Module, to: &Module) -> bool {
         let (mut known, mut next) = (BTreeSet::from([from]), vec![from]);
         while let Some(module) = next.pop() {
@@ -74,14 +75,14 @@ impl Uses {
     }
 }
 
-/// The name with which a path begins.
+/// Returns the first segment of a path.
 fn name(path: &str) -> &str {
     path.split(|c: char| !c.is_alphanumeric() && c != '_')
         .next()
         .unwrap_or_default()
 }
 
-/// Types and constants are not written in lower case.
+/// Only modules start with a lower-case letter, unlike types and constants.
 fn is_module(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_lowercase())
 }

@@ -1,7 +1,7 @@
-//! cargo-deny: licences, sources and bans of dependencies, as `deny.toml` has them.
+//! Runs cargo-deny on the licences, sources and bans in `deny.toml`.
 //!
-//! Advisories are in a git repository on the internet, and new ones come whatever the source does. They are checked where somebody
-//! says from where to get them, and elsewhere the output says that they were not.
+//! Advisories come from an online git repository and change independently of the code. They are
+//! only checked if a database is configured. Otherwise the output says that they were skipped.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,13 +11,14 @@ use anyhow::{Context as _, Result};
 
 use crate::step::{cargo, output, root, succeed, target};
 
-/// The version that `deny.toml` was written for; later ones may read it differently.
+/// The version that `deny.toml` was written for. Later ones may read it differently.
 const VERSION: &str = "0.20.2";
 
-/// Names the repository with the advisories: a URL, or the folder of a clone.
+/// The variable that names the advisory database, as a URL or the directory of a clone.
 const ADVISORIES: &str = "ADVISORY_DB";
 
-/// What cargo-deny is told instead, since it takes no folders. git puts the repository in its place.
+/// A stand-in URL, because cargo-deny does not accept directories. git substitutes the real
+/// repository.
 const PLACEHOLDER: &str = "https://advisories.invalid/db";
 
 pub(crate) fn check() -> Result<()> {
@@ -38,7 +39,7 @@ pub(crate) fn check() -> Result<()> {
         return Ok(());
     };
     let databases = target()?.join("advisories");
-    // cargo-deny goes on with an old copy where it gets no new one.
+    // cargo-deny would use a stale copy if the fetch failed.
     if databases.exists() {
         fs::remove_dir_all(&databases)?;
     }
@@ -62,7 +63,7 @@ pub(crate) fn check() -> Result<()> {
     succeed(advisories.env("GIT_CONFIG_VALUE_0", PLACEHOLDER))
 }
 
-/// cargo-deny from the target directory, built on first use.
+/// Returns the path of cargo-deny in the target directory, building it on first use.
 fn install() -> Result<PathBuf> {
     let tools = target()?.join("tools");
     let program = tools.join("bin/cargo-deny");
@@ -75,7 +76,7 @@ fn install() -> Result<PathBuf> {
     );
     let build = tools.join("build");
     let mut install = cargo()?;
-    // Unoptimised it builds in half the time, and still checks in a few seconds.
+    // An unoptimised build takes half the time and still checks in a few seconds.
     install.args([
         "install",
         "cargo-deny",

@@ -1,8 +1,8 @@
-//! What is in `deploy/`, judged by the programs that it is for: every kustomization and the chart are rendered and held
-//! against the schemas of three versions of Kubernetes, and systemd reads the units.
+//! Validates `deploy/` with external tools. The kustomizations and the chart are rendered and
+//! checked against the schemas of three Kubernetes versions, and systemd verifies the units.
 //!
-//! Where a program is missing its part is skipped, which in CI is a failure. Nothing is started, and no cluster and no
-//! running systemd is needed. Not here: that the agent takes the configurations, which a test of the agent shows.
+//! A missing tool skips its part, or fails in CI. No cluster or running systemd is needed. A test
+//! of the agent checks that it accepts the configurations.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, bail};
 use crate::chart;
 use crate::step::{copy_folder, output, root, succeed, target, tool};
 
-/// The kustomizations that somebody applies; those in `base` and `components` are only parts of them.
+/// The kustomizations that users apply. Those in `base` and `components` are only parts of them.
 const RENDERED: [&str; 7] = [
     ".",
     "overlays/hijack",
@@ -25,19 +25,20 @@ const RENDERED: [&str; 7] = [
     "overlays/selinux",
 ];
 
-/// An old version, one in between and the newest that kubernetes-validate knows.
+/// An old version, an intermediate one and the newest that kubernetes-validate supports.
 const KUBERNETES: [&str; 3] = ["1.25", "1.31", "1.37"];
 
-/// What the secret overlay is given, if there is no such file: 32 bytes of nothing, which never leaves the build.
+/// A dummy secret of 32 zero bytes for the secret overlay. It never leaves the build.
 const PLACEHOLDER: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n";
 
-/// Checks all of it. `kubernetes-validate` and `helm` come from PyPI, or lie in `tools/validate` of the target directory.
+/// Runs all checks. `kubernetes-validate` and `helm` come from PyPI or from `tools/validate` in the
+/// target directory.
 pub(crate) fn check() -> Result<()> {
     let kustomize = root()?.join("deploy/kustomize");
     let work = target()?.join("deploy");
     fs::create_dir_all(&work)?;
     if there_is("kubectl", &["version", "--client"])? {
-        // A copy, so that the placeholder is nowhere where somebody could apply it.
+        // Work on a copy, so that the dummy secret cannot be applied by accident.
         let copy = work.join("kustomize");
         if copy.exists() {
             fs::remove_dir_all(&copy)?;
@@ -70,7 +71,7 @@ pub(crate) fn check() -> Result<()> {
     units(&work)
 }
 
-/// Holds what was rendered against the schemas.
+/// Validates rendered objects against the schemas.
 fn validate(work: &Path, name: &str, rendered: &str) -> Result<()> {
     let file = work.join(format!("{name}.yaml"));
     fs::write(&file, rendered)?;
@@ -94,7 +95,8 @@ fn validate(work: &Path, name: &str, rendered: &str) -> Result<()> {
     Ok(())
 }
 
-/// Without the operator's file the overlay that takes it must not render, or agents would start with whatever is there.
+/// Checks that the secret overlay fails to render without the operator's file. Agents would
+/// otherwise start with an arbitrary secret.
 fn refuse_without_secret(kustomize: &Path) -> Result<()> {
     let mut command = Command::new("kubectl");
     let refused = command
@@ -111,7 +113,7 @@ fn refuse_without_secret(kustomize: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Lets systemd read the units, with a docker.service for the drop-in and programs that exist.
+/// Verifies the units with systemd, using a stub docker.service for the drop-in and a stub program.
 fn units(work: &Path) -> Result<()> {
     if !there_is("systemd-analyze", &["--version"])? {
         return Ok(());
@@ -129,18 +131,18 @@ fn units(work: &Path) -> Result<()> {
     let units =
         ["darter.service", "darter-proxy.socket", "docker.service"].map(|unit| copy.join(unit));
     let mut verify = Command::new("systemd-analyze");
-    // Without this it looks for the machine's own units, and what those lack is not ours.
+    // Without this, systemd also reports problems in the machine's own units.
     verify
         .args(["verify", "--recursive-errors=no"])
         .args(&units)
         .env("SYSTEMD_UNIT_PATH", format!("{}:", copy.display()));
     let result = verify.output().context("cannot run systemd-analyze")?;
     let told = String::from_utf8_lossy(&result.stderr);
-    // It warns of a key that it does not know and goes on.
+    // An unknown key is only a warning, so check the output too.
     if !result.status.success() || told.contains(&*copy.to_string_lossy()) {
         bail!("systemd-analyze verify: {}\n{told}", result.status);
     }
-    // 0 is locked up, 10 is as it comes; the threshold is in tenths.
+    // The score runs from 0 (locked down) to 10 (default). The threshold is in tenths.
     let mut security = Command::new("systemd-analyze");
     security
         .args(["security", "--offline=true", "--no-pager", "--threshold=20"])
@@ -152,7 +154,7 @@ fn units(work: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether a program can be run.
+/// Returns whether a program can be run.
 fn there_is(program: &str, args: &[&str]) -> Result<bool> {
     if Command::new(program)
         .args(args)

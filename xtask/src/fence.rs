@@ -1,13 +1,13 @@
-//! The fence around the deciding crate: nothing that does IO may be among what it links.
+//! Checks that the swarm crate links nothing that does IO.
 
 use anyhow::{Result, bail};
 
 use crate::step::{cargo, output};
 
-/// The crate inside the fence.
+/// The crate that must stay free of IO.
 const FENCED: &str = "darter-swarm";
 
-/// Families of crates that stay outside: each name, and every name that begins with it and a dash.
+/// Forbidden crate families: each name, and every name that starts with it and a dash.
 const OUTSIDE: [&str; 9] = [
     "tokio",
     "quinn",

@@ -1,4 +1,4 @@
-//! The targets of `fuzz/`, a workspace of its own: any bytes on every parser of what others send.
+//! Runs the fuzz targets in the separate `fuzz/` workspace.
 
 use std::fs;
 
@@ -6,15 +6,15 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::step::{cargo, root, target};
 
-/// Lines that are shown of what fails, the last ones: before them stands what the targets have tried.
+/// The number of trailing lines to show on failure. Earlier lines are the targets' own output.
 const LINES_SHOWN: usize = 40;
 
-/// Tries all targets.
+/// Runs all targets.
 pub(crate) fn all() -> Result<()> {
     run(&[]).map(drop)
 }
 
-/// Tries one of them, with this number of mutations.
+/// Runs one target with this number of mutations.
 pub(crate) fn one(name: &str, mutations: &str) -> Result<()> {
     println!(
         "{}",
@@ -23,7 +23,8 @@ pub(crate) fn one(name: &str, mutations: &str) -> Result<()> {
     Ok(())
 }
 
-/// Runs the targets with the versions of the main workspace, so that what is tried is what is shipped, and most of it is built already.
+/// Runs the targets with the main workspace's lock file, which tests the shipped versions and
+/// reuses most of the build.
 fn run(args: &[&str]) -> Result<String> {
     let fuzz = root()?.join("fuzz");
     fs::copy(root()?.join("Cargo.lock"), fuzz.join("Cargo.lock"))

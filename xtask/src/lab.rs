@@ -1,4 +1,4 @@
-//! Builds the agent and the lab or the benchmark, and runs that.
+//! Builds the agent, then builds and runs the lab or the benchmark.
 
 use std::os::unix::fs::MetadataExt as _;
 
@@ -6,9 +6,9 @@ use anyhow::Result;
 
 use crate::step::{cargo, succeed};
 
-/// `program` is `lab` or `bench`, and gets `args`.
+/// Runs `program`, which is `lab` or `bench`, with `args`.
 pub(crate) fn run(program: &str, args: &[&str]) -> Result<()> {
-    // Without root they only say so, which does not take an agent.
+    // Without root, both only report that they need it, so skip the agent's build.
     if std::fs::metadata("/proc/self")?.uid() == 0 {
         succeed(cargo()?.args([
             "build",

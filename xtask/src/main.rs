@@ -1,7 +1,8 @@
-//! `cargo xtask ci`, `cargo xtask deploy`, `cargo xtask package` and `cargo xtask lab`: what CI runs, as one command each; and
-//! `cargo xtask bench`, `cargo xtask fuzz` and `cargo xtask release`, which it does not.
+//! The project's `cargo xtask` commands. CI runs `ci`, `deploy`, `package` and `lab`, but not
+//! `bench`, `fuzz` or `release`.
 //!
-//! Thin on purpose: checks that are code live in [`tidy`] and [`fence`], lab and benchmark in the crate `chaos-tests`.
+//! This crate is deliberately thin. Custom checks are in [`tidy`] and [`fence`], and the lab and
+//! the benchmark are in the `chaos-tests` crate.
 
 mod chart;
 mod ci;

@@ -1,17 +1,17 @@
-//! What documents say of the code has to be there: files by their paths, tests by their names.
+//! Checks that the files and tests named in documents exist.
 
 use std::collections::BTreeMap;
 
-/// The files of code, and what documents name.
+/// The source files, and the references to them in documents.
 #[derive(Default)]
 pub(crate) struct Mentions {
     code: BTreeMap<String, String>,
-    /// Document, path, and perhaps a name in it.
+    /// The document, the path and an optional function name.
     named: Vec<(String, String, Option<String>)>,
 }
 
 impl Mentions {
-    /// Notes what a file of the repository is, or names.
+    /// Records a source file, or the references in a document.
     pub(crate) fn note(&mut self, path: &str, text: &str) {
         if path.ends_with(".rs") {
             self.code.insert(path.to_owned(), text.to_owned());
@@ -22,7 +22,7 @@ impl Mentions {
         }
     }
 
-    /// A line for each that is not there.
+    /// Returns a message for each dead reference.
     pub(crate) fn dead(&self) -> Vec<String> {
         let dead = self
             .named
@@ -35,7 +35,7 @@ impl Mentions {
         .collect()
     }
 
-    /// Documents name files by the end of their paths.
+    /// Documents refer to files by a suffix of their path.
     fn has(&self, file: &str, name: Option<&str>) -> bool {
         let is_meant = |path: &str| {
             path.strip_suffix(file)
@@ -46,7 +46,7 @@ impl Mentions {
     }
 }
 
-/// `path/file.rs`, perhaps with `::name` behind it. Patterns of paths are none.
+/// Parses `path/file.rs` with an optional `::name`. Glob patterns do not count.
 fn named(quoted: &str) -> Option<(String, Option<String>)> {
     let is_plain = |text: &str| {
         text.chars()

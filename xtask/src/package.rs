@@ -1,6 +1,6 @@
-//! Debian packages of the agent, made by debhelper from `deploy/debian`.
+//! Builds the agent's Debian packages from `deploy/debian` with debhelper.
 //!
-//! Not here: whether they install, which the lab's case `shipped` tries.
+//! The lab case `shipped` tests their installation.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -14,10 +14,10 @@ use crate::step::{cargo, copy_folder, output, root, succeed, target};
 /// The packages have the workspace's version.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// What compiles for processors that this machine has not: a C compiler for all of them, and cargo's way to it. Both are on PyPI.
+/// The cross-compilation tools from PyPI: a cargo wrapper and a C compiler for all architectures.
 const CROSS: [&str; 2] = ["cargo-zigbuild==0.24.1", "ziglang==0.15.2"];
 
-/// Builds the agent, for machines like this one or for a target of rustc, and the packages.
+/// Builds the agent and its packages for this machine's architecture or for a rustc target.
 pub(crate) fn make(triple: Option<&str>) -> Result<()> {
     let here = format!("{}-unknown-linux-musl", std::env::consts::ARCH);
     let triple = triple.unwrap_or(&here);
@@ -32,7 +32,7 @@ pub(crate) fn make(triple: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-/// Builds the agent for a target of rustc. With one of musl the program is static, and runs on any release of any distribution.
+/// Builds the agent for a rustc target. A musl build is static and runs on any distribution.
 pub(crate) fn build(triple: &str) -> Result<()> {
     let mut build = cargo()?;
     let native = triple.starts_with(std::env::consts::ARCH);
@@ -57,7 +57,7 @@ pub(crate) fn build(triple: &str) -> Result<()> {
     ]))
 }
 
-/// The folder of the programs that compile for other processors, which are installed at the first call.
+/// Returns the directory of the cross-compilation tools, installing them on first use.
 fn cross() -> Result<PathBuf> {
     let folder = target()?.join("tools/cross");
     if !folder.join("bin/cargo-zigbuild").exists() {
@@ -71,7 +71,7 @@ fn cross() -> Result<PathBuf> {
     Ok(folder.join("bin"))
 }
 
-/// Makes the packages of a program that was built, in `package/TRIPLE` of the target directory.
+/// Packages a built agent into `package/TRIPLE` in the target directory.
 pub(crate) fn debs(triple: &str) -> Result<Vec<PathBuf>> {
     let folder = target()?.join("package").join(triple);
     if folder.exists() {
@@ -96,7 +96,7 @@ pub(crate) fn debs(triple: &str) -> Result<Vec<PathBuf>> {
     Ok(made)
 }
 
-/// What Debian calls the processor of a target.
+/// Returns Debian's name for a target's architecture.
 fn architecture(triple: &str) -> Result<&str> {
     Ok(match triple.split('-').next().context("an empty target")? {
         "x86_64" => "amd64",
@@ -105,7 +105,7 @@ fn architecture(triple: &str) -> Result<&str> {
     })
 }
 
-/// A folder as debhelper wants it: `debian`, and links to what it takes files from.
+/// Creates debhelper's source directory: `debian`, and links to the input files.
 fn lay_out(source: &Path, program: &Path) -> Result<()> {
     let (root, debian) = (root()?, source.join("debian"));
     copy_folder(&root.join("deploy/debian"), &debian)?;
@@ -125,14 +125,14 @@ fn lay_out(source: &Path, program: &Path) -> Result<()> {
         "darter ({VERSION}) stable; urgency=medium\n\n  * Version {VERSION}, commit {commit}.\n\n -- {maintainer}  {date}\n"
     );
     fs::write(debian.join("changelog"), entry)?;
-    // `apt show` and `dpkg --status` have it as `Commit:`.
+    // `apt show` and `dpkg --status` display this as `Commit:`.
     let named = control.replace("\nPackage: ", &format!("\nXB-Commit: {commit}\nPackage: "));
     fs::write(debian.join("control"), named)?;
     Ok(())
 }
 
-/// The commit and its date, so that the same commit makes the same packages. Sources without git have the date at which they were
-/// archived, which is the commit's too, and the commit that `DARTER_COMMIT` names.
+/// Returns the commit and its date, which make the packages reproducible. Without git, the commit
+/// comes from `DARTER_COMMIT` and the date from the archived files, which carry the commit's date.
 pub(crate) fn built_from(root: &Path) -> Result<(String, String)> {
     let said = output(
         Command::new("git")

@@ -1,7 +1,7 @@
-//! All files that a release page needs, for both kinds of processor: programs, Debian packages, the image, the chart, what is inside
-//! of them, and checksums.
+//! Builds all release files for both architectures: binaries, Debian packages, the image, the
+//! chart, a bill of materials and checksums.
 //!
-//! Not here: whether they work, which the lab's case `shipped` tries.
+//! The lab case `shipped` tests them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -15,19 +15,19 @@ use serde_json::{Value, json};
 use crate::package::{self, VERSION};
 use crate::step::{cargo, output, root, succeed, target, tool};
 
-/// The processors, as images and as rustc call them.
+/// Each architecture's name in images and its rustc target.
 const PLATFORMS: [(&str, &str); 2] = [
     ("amd64", "x86_64-unknown-linux-musl"),
     ("arm64", "aarch64-unknown-linux-musl"),
 ];
 
-/// What the image takes from the machine that builds it.
+/// The CA bundle that the image copies from the build machine.
 const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
-/// The user of the image, as `deploy/image/Dockerfile` has it.
+/// The image's user ID, as in `deploy/image/Dockerfile`.
 const USER: u32 = 65532;
 
-/// Makes the files, in `dist` of the target directory.
+/// Builds the files into `dist` in the target directory.
 pub(crate) fn make() -> Result<()> {
     let dist = target()?.join("dist");
     if dist.exists() {
@@ -39,13 +39,13 @@ pub(crate) fn make() -> Result<()> {
         println!("{platform} ...");
         package::build(triple)?;
         for deb in package::debs(triple)? {
-            // Line numbers are for who looks into a crash, and are made again from the same commit.
+            // Skip debug symbols, which can be rebuilt from the same commit to investigate a crash.
             let name = deb.file_name().context("a package without a name")?;
             if !name.to_string_lossy().contains("-dbgsym") {
                 fs::copy(&deb, dist.join(name))?;
             }
         }
-        // Backtraces of hosts have the names of functions; images are as small as they can be.
+        // Archives keep function names for backtraces. Images are as small as possible.
         archive(&dist, triple, &strip(triple, "--strip-debug")?)?;
         image.add(platform, &strip(triple, "--strip-all")?)?;
     }
@@ -69,11 +69,11 @@ pub(crate) fn make() -> Result<()> {
     sums(&dist)
 }
 
-/// The program without what `option` takes away.
+/// Returns a copy of the binary, stripped with `option`.
 fn strip(triple: &str, option: &str) -> Result<PathBuf> {
     let whole = target()?.join(triple).join("shipped/darter");
     let stripped = whole.with_file_name("darter-stripped");
-    // Binutils of the program's own processor have its name before theirs.
+    // Cross binutils have the target as a prefix.
     let native = triple.starts_with(std::env::consts::ARCH);
     let program = if native {
         "strip".to_owned()
@@ -89,7 +89,7 @@ fn strip(triple: &str, option: &str) -> Result<PathBuf> {
     Ok(stripped)
 }
 
-/// The program with its units, for distributions without Debian's packages.
+/// Archives the binary with its units, for distributions without Debian packages.
 fn archive(dist: &Path, triple: &str, program: &Path) -> Result<()> {
     let name = format!("darter-{VERSION}-{triple}");
     let folder = target()?.join("release-archive").join(&name);
@@ -127,7 +127,8 @@ fn archive(dist: &Path, triple: &str, program: &Path) -> Result<()> {
     )
 }
 
-/// One image for all processors. Its last stage is that of `deploy/image/Dockerfile`; what is in it was built here.
+/// A multi-architecture image, built from the last stage of `deploy/image/Dockerfile` and the
+/// binaries built here.
 struct Image {
     name: String,
 }
@@ -140,7 +141,7 @@ impl Image {
     }
 
     fn add(&self, platform: &str, program: &Path) -> Result<()> {
-        // In place of the stage `build`, which leaves its files in `/image`.
+        // This replaces the `build` stage, which leaves its files in `/image`.
         let built = target()?.join("release-image");
         if built.exists() {
             fs::remove_dir_all(&built)?;
@@ -197,7 +198,7 @@ impl Image {
     }
 }
 
-/// The crates in the program, as CycloneDX has it.
+/// Lists the crates in the binary as a CycloneDX document.
 fn contents() -> Result<Value> {
     let mut crates = BTreeMap::new();
     for (_, triple) in PLATFORMS {
@@ -217,7 +218,7 @@ fn contents() -> Result<Value> {
             let (package, license) = line
                 .split_once('|')
                 .context("a crate without a license field")?;
-            // The workspace's own crates are followed by their place.
+            // Workspace crates are followed by their path.
             if package.contains('/') {
                 continue;
             }
@@ -247,7 +248,7 @@ fn contents() -> Result<Value> {
     }))
 }
 
-/// Checksums in the form that `sha256sum --check` reads, and the list of all files.
+/// Writes checksums for `sha256sum --check` and lists all files.
 fn sums(dist: &Path) -> Result<()> {
     let mut files: Vec<_> = fs::read_dir(dist)?
         .map(|entry| Ok(entry?.file_name()))

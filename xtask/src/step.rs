@@ -1,4 +1,4 @@
-//! What the commands have in common: the project's folders, and running other programs.
+//! Shared helpers for the project's directories and for running programs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 
 /// The directory of the root `Cargo.toml`.
 pub(crate) fn root() -> Result<PathBuf> {
-    // Cargo sets it for what it runs; the path is this machine's and so is not compiled in.
+    // Read this at run time, so that no machine-specific path is compiled in.
     let manifest = std::env::var_os("CARGO_MANIFEST_DIR").context("run this as `cargo xtask`")?;
     Path::new(&manifest)
         .parent()
@@ -23,14 +23,14 @@ pub(crate) fn target() -> Result<PathBuf> {
         .map_or_else(|| root.join("target"), |target| root.join(target)))
 }
 
-/// The same cargo that runs this.
+/// Builds a command for the cargo that runs this program.
 pub(crate) fn cargo() -> Result<Command> {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root()?);
     Ok(command)
 }
 
-/// Where a program from PyPI is.
+/// Returns the path of a tool from PyPI.
 pub(crate) fn tool(name: &str) -> Result<String> {
     let local = target()?.join("tools/validate/bin").join(name);
     Ok(if local.exists() {
@@ -40,7 +40,7 @@ pub(crate) fn tool(name: &str) -> Result<String> {
     })
 }
 
-/// Runs a command with its output shown; any exit code but 0 is an error.
+/// Runs a command with its output shown. A non-zero exit code is an error.
 pub(crate) fn succeed(command: &mut Command) -> Result<()> {
     let status = command
         .status()
@@ -70,7 +70,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     String::from_utf8(output.stdout).context("output is not UTF-8")
 }
 
-/// Copies a folder, but not the operator's secret, if he has made one in it.
+/// Copies a directory, except for an operator's secret file.
 pub(crate) fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from).with_context(|| from.display().to_string())? {

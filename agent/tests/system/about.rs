@@ -1,5 +1,5 @@
-//! What the admin port tells of the process itself, and what it does not (row 100), and of what it keeps out of the swarm
-//! (row 85).
+//! Process information on the admin port, without secrets (row 100), and mirrors that bypass the
+//! swarm (row 85).
 
 use std::process::Stdio;
 
@@ -67,10 +67,10 @@ async fn the_process_is_described_and_its_secrets_are_not() {
         json!({"version": env!("CARGO_PKG_VERSION"), "arch": arch, "os": os, "commit": commit})
     );
     assert!(ask("/metrics").await.contains("darter_build_info"));
-    // There is no profiler, and the proxy's port tells nothing of this.
+    // There is no profiler, and the proxy port serves no admin endpoints.
     assert_eq!(admin(agent, "/debug/pprof").await.unwrap().0, 404);
     assert_ne!(wire::get(&stage.mirror(0), "/env", &[]).await.status, 200);
-    // Nor are the cluster's secret and the key of the CA anywhere in it.
+    // No endpoint leaks the cluster secret or the CA key.
     let secret = std::fs::read_to_string(stage.cluster.directory().join("secret")).unwrap();
     let key = std::fs::read_to_string(agent.config_file().with_file_name("hijack.key")).unwrap();
     let key = key.lines().nth(1).unwrap();
@@ -90,7 +90,7 @@ async fn the_process_is_described_and_its_secrets_are_not() {
     }
 }
 
-/// Shells and container runtimes begin with few; what a full house takes is more.
+/// Shells and container runtimes set a soft limit that is too low for an agent under full load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn as_many_files_may_be_open_as_the_hard_limit_allows() {
     let mut stage = Stage::start(Plan {
@@ -120,7 +120,7 @@ async fn as_many_files_may_be_open_as_the_hard_limit_allows() {
             .lines()
             .find_map(|line| line.strip_prefix("Max open files"))
             .unwrap();
-        // Memory has secrets, and layers that not everybody may read.
+        // A core dump would contain secrets and private layers.
         let core = limits
             .lines()
             .find_map(|line| line.strip_prefix("Max core file size"))
@@ -134,7 +134,7 @@ async fn as_many_files_may_be_open_as_the_hard_limit_allows() {
     }
 }
 
-/// Row 85: two agents, one image, and every byte of it from the registry twice.
+/// Row 85.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_direct_mirror_gives_no_peer_a_byte() {
     let mut stage = Stage::start(Plan {

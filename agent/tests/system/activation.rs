@@ -1,5 +1,5 @@
-//! A proxy whose listeners somebody else holds, as systemd does with socket activation: clients that come while the agent
-//! is not there wait instead of being refused.
+//! Socket activation: systemd holds the proxy's listeners, so clients wait for a restarting agent
+//! instead of being refused.
 
 use std::fs::File;
 use std::net::{SocketAddr, TcpListener};
@@ -20,21 +20,21 @@ use tokio::time::timeout;
 use crate::stage::{MIB, Plan, Stage, command, is_ready, log, program, reconfigure, signal};
 use crate::wait::{self, PATIENCE};
 
-/// How long an agent may take to end.
+/// Time limit for an agent to exit.
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Connections that wait while no agent accepts any, as in `deploy/systemd/darter-proxy.socket`.
+/// The listen backlog, as in `deploy/systemd/darter-proxy.socket`.
 const BACKLOG: i32 = 1024;
 
-/// Pause between clients: with it less than [`BACKLOG`] come in [`ENDED_WITHIN`].
+/// Delay between clients, so that fewer than [`BACKLOG`] connect within [`ENDED_WITHIN`].
 const CLIENT_EVERY: Duration = Duration::from_millis(20);
 
-/// Passes its standard input and output on as descriptors 3 and 4, which is where systemd puts sockets, and becomes the agent:
-/// `$$` is the number of this process before and after.
+/// Moves stdin and stdout to descriptors 3 and 4, where systemd passes sockets, and execs the
+/// agent. The process ID `$$` survives the exec.
 const AS_SYSTEMD: &str = r#"exec 3<&0 4<&1 </dev/null >/dev/null
 LISTEN_PID=$$ LISTEN_FDS=$2 exec "$0" agent --config "$1""#;
 
-/// Starts the program of an agent that is stopped, with one or two listeners and a socket to be told things at.
+/// Starts a stopped agent with one or two listeners and a notification socket.
 fn start(agent: &Agent, listeners: &[&TcpListener], notify: &Path) -> Child {
     let log = File::options()
         .create(true)
@@ -59,7 +59,7 @@ fn start(agent: &Agent, listeners: &[&TcpListener], notify: &Path) -> Child {
     command.stderr(log).spawn().unwrap()
 }
 
-/// Ends an agent and waits for it; gives its exit code, if it has one.
+/// Signals an agent, waits for it to exit and returns its exit code, if any.
 async fn end(mut child: Child, by: Signal) -> Option<i32> {
     signal(child.id(), by);
     timeout(ENDED_WITHIN, child.wait())
@@ -69,7 +69,7 @@ async fn end(mut child: Child, by: Signal) -> Option<i32> {
         .code()
 }
 
-/// Waits for what a service manager would be told.
+/// Waits for a notification to the service manager.
 async fn told(socket: &UnixDatagram, message: &[u8]) {
     wait::until("the service manager is told", async || {
         let mut bytes = [0; 64];
@@ -81,7 +81,7 @@ async fn told(socket: &UnixDatagram, message: &[u8]) {
     .await;
 }
 
-/// A client that has connected to the agent and asked for the image's manifest, `at` its proxy or at the mirror of the registry.
+/// Connects to the proxy or mirror port `at` and requests the image's manifest.
 async fn ask(stage: &Stage, at: SocketAddr) -> TcpStream {
     let mut stream = TcpStream::connect(at).await.expect("nobody is refused");
     let registry = stage.registry.address();
@@ -97,7 +97,7 @@ async fn ask(stage: &Stage, at: SocketAddr) -> TcpStream {
     stream
 }
 
-/// What the client is answered.
+/// Reads the whole response.
 async fn answer(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
     timeout(PATIENCE, stream.read_to_end(&mut bytes))
@@ -142,7 +142,7 @@ async fn passed_listeners_outlive_the_agent() {
 
     let ends = [Signal::TERM, Signal::KILL, Signal::TERM];
     for by in ends {
-        // Connected before there is an agent, the first time or again.
+        // These clients connect before the agent starts.
         let early = [ask(&stage, ports[0]).await, ask(&stage, ports[1]).await];
         let child = start(stage.agent(0), &listeners.each_ref(), &notify);
         for early in early {
@@ -157,7 +157,7 @@ async fn passed_listeners_outlive_the_agent() {
         is_ready(stage.agent(0)).await;
         stage.pull([0]).await;
 
-        // Whoever connects while it stops, or crashes, may be cut, but is never refused.
+        // A client that connects during a stop or crash may be disconnected, but is never refused.
         let ending = end(child, by);
         let clients = async {
             loop {

@@ -1,4 +1,4 @@
-//! Layers that are started before their client asks for them, and clients that do not come for them.
+//! Prefetching of layers, including layers that the client never requests.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use crate::{wait, wire};
 /// An image of ten layers, each of several pieces.
 const LAYERS: [u64; 10] = [MIB; 10];
 
-/// What nobody reads may be this much of an image, in thousandths, where clients hold all layers but one.
+/// Limit on unread bytes, in thousandths of the image, when clients lack only one layer.
 const UNREAD_PERMILLE_MAX: u64 = 10;
 
-/// How long it takes until what was given up counts: see `swarm::ahead`.
+/// Time limit for abandoned bytes to show in the metrics; see `swarm::ahead`.
 const COUNTED_MAX: Duration = Duration::from_secs(40);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_layers_are_there_when_the_client_comes_for_them() {
-    // Each layer takes the registry a second, three at a time or six.
+    // The registry needs a second per layer, whether it serves three at a time or six.
     let registry = at_rate(MIB);
     let stage = Stage::start(Plan {
         agents: 2,
@@ -46,7 +46,7 @@ async fn sixteen_clients_that_hold_nine_layers_of_ten_cost_that_layer() {
     })
     .await;
     let blobs: Vec<_> = stage.image.blobs().cloned().collect();
-    // In the middle: docker holds a beginning, containerd and CRI-O anything.
+    // Pick a middle layer: docker can only hold a prefix, containerd and CRI-O any subset.
     let (config, lacked) = (&blobs[0], &blobs[5]);
     join_all((0..16).map(async |at| {
         wire::get(&stage.through(at), &stage.manifest_path(), &[])
@@ -93,12 +93,12 @@ async fn what_the_client_does_not_come_for_is_given_up_and_counted() {
         .iter()
         .map(|blob| stage.blob_path(&blob.digest()))
         .collect();
-    // The client goes when it has begun to read three layers.
+    // The client disconnects after it has started to read three layers.
     let mut replies = join_all(paths.iter().map(|path| wire::get(&way, path, &[]))).await;
     for reply in &mut replies {
         reply.next().await.unwrap().unwrap();
     }
-    // All others: they are small.
+    // The remaining layers are small, so all of them are prefetched.
     let ahead: Vec<_> = blobs[4..].iter().map(|blob| blob.digest()).collect();
     let started =
         async || metric(stage.agent(0), "darter_layers_ahead_total").await == ahead.len() as u64;

@@ -1,4 +1,4 @@
-//! Agents that have nobody to talk to: without a secret, under another one, or in another cluster.
+//! Agents without peers: no secret, a different secret or a different cluster ID.
 
 use base64::Engine as _;
 use serde_json::{Value, json};
@@ -53,7 +53,7 @@ async fn without_a_secret_an_agent_is_a_proxy_only() {
     assert_eq!(stage.sum("darter_fallbacks_total").await, 0);
 }
 
-/// Rows 22: clusters on one network share nothing, whether it is the id or the secret that differs.
+/// Row 22: clusters on one network share nothing if either the ID or the secret differs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_clusters_never_meet() {
     let mut stage = Stage::start(Plan {
@@ -91,7 +91,7 @@ async fn two_clusters_never_meet() {
         for at in 0..2 {
             stage.agent_mut(at).start().unwrap();
         }
-        // They are each other's seeds, so they talk; and neither understands the other.
+        // The agents are each other's seeds, so each receives datagrams that it cannot decrypt.
         let mut pairs = Vec::new();
         for (agent, seen) in stage.agents().iter().zip(seen) {
             is_ready(agent).await;
@@ -119,7 +119,7 @@ async fn two_clusters_never_meet() {
             let (theirs, own) = keys.split_once(", this node's is ").unwrap();
             pairs.push([theirs.to_owned(), own.split(' ').next().unwrap().to_owned()]);
         }
-        // Who compares the two logs sees which is whose.
+        // Both logs name the same two keys, so an operator can match them up.
         pairs[1].reverse();
         assert!(
             pairs[0] == pairs[1] && pairs[0][0] != pairs[0][1],
@@ -138,7 +138,7 @@ async fn two_clusters_never_meet() {
     }
 }
 
-/// Has an agent keep to itself.
+/// Removes the secret, which makes the agent a standalone proxy.
 pub(crate) fn without_secret(config: &mut Value) {
     config.as_object_mut().unwrap().remove("secret_file");
 }

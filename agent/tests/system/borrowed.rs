@@ -1,4 +1,4 @@
-//! Images that the container runtime of a node had before the agent came.
+//! Images that a node's container runtime already had when the agent started.
 
 use crate::stage::{MIB, Plan, Stage, metric};
 use crate::wait;

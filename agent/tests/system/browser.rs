@@ -1,4 +1,5 @@
-//! A browser without a window, driven over WebDriver as W3C has it, and over Chromium's own protocol where that says nothing.
+//! A headless browser, controlled over W3C WebDriver and, where that falls short, over the Chrome
+//! DevTools Protocol.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -14,10 +15,10 @@ use tokio::process::{Child, Command};
 
 use crate::wire::{self, Way};
 
-/// How long the driver may take to start.
+/// Time limit for `chromedriver` to start.
 const START_MAX: Duration = Duration::from_secs(30);
 
-/// One window.
+/// A browser window.
 pub(crate) struct Browser {
     driver: Child,
     way: Way,
@@ -25,10 +26,10 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Opens one; `None` where no driver is installed, which in CI is a failure.
+    /// Opens a window. Returns `None` if `chromedriver` is not installed, or panics in CI.
     pub(crate) async fn open() -> Option<Self> {
         let mut command = Command::new("chromedriver");
-        // In a group of its own, which ends with this whatever becomes of the test.
+        // A separate process group lets `drop` kill the browser too, even if the test fails.
         command
             .arg("--port=0")
             .process_group(0)
@@ -62,7 +63,7 @@ impl Browser {
             way,
             session: String::new(),
         };
-        // As root, and in containers with little shared memory.
+        // These flags let Chromium run as root and in containers with little shared memory.
         let arguments = [
             "--headless=new",
             "--no-sandbox",
@@ -92,7 +93,7 @@ impl Browser {
         said["value"].take()
     }
 
-    /// A command of Chromium's own protocol.
+    /// Sends a DevTools Protocol command.
     pub(crate) async fn command(&self, name: &str, parameters: Value) -> Value {
         self.call(
             Method::POST,
@@ -106,7 +107,7 @@ impl Browser {
         self.call(Method::POST, "/url", json!({"url": url})).await;
     }
 
-    /// What a script returns. One that waits calls the last of its arguments with that instead.
+    /// Runs a script and returns its result.
     pub(crate) async fn run(&self, script: &str) -> Value {
         self.call(
             Method::POST,
@@ -116,7 +117,7 @@ impl Browser {
         .await
     }
 
-    /// What a script gives to the function that is its argument.
+    /// Runs an asynchronous script and returns the value that it passes to its callback.
     pub(crate) async fn wait_for(&self, script: &str) -> Value {
         self.call(
             Method::POST,
@@ -126,7 +127,7 @@ impl Browser {
         .await
     }
 
-    /// A window of another size, in another scheme of colours.
+    /// Sets the window size and the colour scheme.
     pub(crate) async fn become_screen(&self, width: u32, height: u32, colours: &str) {
         let screen = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500});
         self.command("Emulation.setDeviceMetricsOverride", screen)
@@ -135,7 +136,7 @@ impl Browser {
         self.command("Emulation.setEmulatedMedia", features).await;
     }
 
-    /// What is to be seen, as PNG.
+    /// Takes a PNG screenshot.
     pub(crate) async fn picture(&self) -> Vec<u8> {
         let picture = self.call(Method::GET, "/screenshot", Value::Null).await;
         base64::engine::general_purpose::STANDARD
@@ -151,7 +152,7 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         if let Some(group) = self.driver.id().and_then(|id| Pid::from_raw(id as i32)) {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
     }

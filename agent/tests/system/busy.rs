@@ -1,4 +1,4 @@
-//! A registry that wants to be left alone, and one that must not be asked for too much at a time.
+//! Backoff from a rate-limiting registry, and limits on concurrent requests to a registry.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use darter_tools::client::LAYERS_AT_ONCE;
 use crate::stage::{KIB, MIB, Plan, Stage, at_rate};
 use crate::wait;
 
-/// What the registry asks for.
+/// The backoff that the registry requests.
 const REST: Duration = Duration::from_secs(6);
 
-/// What was under way when it said so still comes; on a busy machine the news of it takes a moment.
+/// Grace period for requests in progress. On a busy machine the backoff takes a moment to spread.
 const UNDER_WAY: Duration = Duration::from_secs(1);
 
-/// Fetchers of one task in a small cluster: so many requests may be under way.
+/// Fetchers per task in a small cluster, which bounds the requests in progress.
 const FETCHERS_MAX: usize = 4;
 
-/// Fetches that one agent has at a time at one registry, beside one for each layer that its client reads.
+/// Concurrent fetches per agent and registry, not counting one for each layer that a client reads.
 const FETCHES_MAX: u64 = 16;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,7 +50,7 @@ async fn the_whole_cluster_leaves_a_registry_alone_that_says_so_to_one() {
     stage.sent_once().await;
 }
 
-/// An image of forty layers, of which a client asks for three at a time and the agent for three more ahead.
+/// The client requests three of forty layers at a time, and the agent prefetches three more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_layers_are_not_many_requests_at_a_time() {
     const AGENTS: u64 = 3;

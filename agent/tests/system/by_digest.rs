@@ -1,4 +1,4 @@
-//! Manifests by digest come from the swarm, and only to those whom the registry would give them.
+//! The swarm serves manifests by digest, but only to clients that the registry authorizes.
 
 use http::StatusCode;
 
@@ -39,7 +39,7 @@ async fn a_manifest_leaves_the_registry_once_and_reaches_whom_it_lets_in() {
                 reply.whole().await == stage.image.manifest()[..],
                 "{round} {at}"
             );
-            // It is in the cache now, and that says nothing about others.
+            // A cached manifest does not authorize other clients.
             for refused in [&[][..], &[("authorization", wrong.as_str())]] {
                 let reply = wire::get(&stage.through(at), &path, refused).await;
                 assert_eq!(reply.status, StatusCode::UNAUTHORIZED, "{round} {at}");
@@ -54,17 +54,17 @@ async fn a_manifest_leaves_the_registry_once_and_reaches_whom_it_lets_in() {
                         && !ended.bytes.windows(8).any(|part| part == b"\"layers\"")
                 );
             }
-            // Nor about other repositories.
+            // It does not authorize other repositories either.
             let elsewhere = format!("/v2/another/place/manifests/{digest}");
             let reply = wire::get(&stage.through(at), &elsewhere, &allowed).await;
             assert_eq!(reply.status, StatusCode::NOT_FOUND, "{round} {at}");
         }
     }
-    // Each agent asked once whether its client may have it, and one of them fetched it.
+    // Each agent sent one authorization request, and one agent fetched the manifest.
     let after = stage.settled().await;
     assert_eq!(after.manifests - before.manifests, AGENTS as u64 + 1);
 
-    // Who was told with HEAD what the tag means is not asked about it once more.
+    // A HEAD that resolves the tag also authorizes the client for the digest.
     let before = stage.settled().await;
     let other = [("authorization", right.as_str()), ("accept", "*/*")];
     for at in 0..AGENTS {
@@ -86,7 +86,7 @@ async fn a_manifest_leaves_the_registry_once_and_reaches_whom_it_lets_in() {
         "HEADs alone"
     );
 
-    // It speaks for its blobs, wherever it came from.
+    // The manifest authorizes its blobs, no matter where it came from.
     let blob = stage.image.layers()[0].clone();
     for at in 0..AGENTS {
         let reply = wire::get(

@@ -1,4 +1,4 @@
-//! A host whose clock was ahead at one start, and right at the next.
+//! A host whose clock is ahead at one start and correct at the next.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,7 +7,7 @@ use crate::wait;
 
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
-/// Others remember the node under the number of the wrong clock; it has lost its own note of it.
+/// The other members remember the epoch from the wrong clock, and the node has lost its epoch file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_clock_was_ahead_is_believed_again_at_once() {
     let mut stage = Stage::start(Plan {

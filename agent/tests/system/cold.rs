@@ -1,4 +1,4 @@
-//! Agents that have nothing, agents that have everything, and one that comes late.
+//! Cold pulls, warm pulls and agents that join late.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use tokio::time::MissedTickBehavior;
 use crate::stage::{KIB, MIB, Plan, Stage, WHOLE, at_rate, holders, metric, pieces};
 use crate::wait;
 
-/// How often is looked for children during a pull: a process for each layer would be seen, or leave a zombie.
+/// Polling interval for child processes. A process per layer would be seen or leave a zombie.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Pieces that may leave the registry twice because the machine is busy: see [`Stage::sent_once`].
+/// Pieces that the registry may send twice on a busy machine; see [`Stage::sent_once`].
 const AGAIN_MAX: usize = 2;
 
-/// From a layer of two pieces to one of many.
+/// Layer sizes, from two pieces to many.
 const LAYERS: [u64; 4] = [300 * KIB, 3 * MIB + 17, 9 * MIB, 16 * MIB];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -24,7 +24,7 @@ async fn each_piece_leaves_the_registry_once() {
         ..Plan::default()
     })
     .await;
-    // Cold: five at once, and the registry sends the image once.
+    // Cold: five agents pull at once, and the registry sends the image once.
     stage.pull_all().await;
     let cold = stage.sent_once().await;
     let mut again = Vec::new();
@@ -41,30 +41,31 @@ async fn each_piece_leaves_the_registry_once() {
         }
     }
     assert!(again.len() <= AGAIN_MAX, "sent twice: {again:?}");
-    // The manifest spoke for its blobs, so nobody asked about them.
+    // The manifest authorizes its blobs, so they need no HEAD requests.
     assert_eq!(cold.blob_heads(), 0);
     let from_peers = stage.sum("darter_peer_received_bytes_total").await;
-    // A piece asked of two peers at the end may come from both.
+    // Near the end, a piece may be requested from two peers and arrive from both.
     assert!(
         from_peers + cold.blob_bytes() >= 5 * stage.image.blob_bytes(),
         "peers sent {from_peers} of what the registry did not send"
     );
     assert_eq!(stage.sum("darter_peer_wrong_bytes_total").await, 0);
 
-    // Warm: everybody has it.
+    // Warm: every agent has the image.
     stage.pull_all().await;
     let warm = stage.settled().await;
     assert_eq!(warm.blobs, cold.blobs, "a warm pull asks for no blob");
 }
 
-/// Row 14: where the home knows, a newcomer asks the registry for nothing, not even for a length.
+/// Row 14: if the home knows the blob, a newcomer does not even request its length from the
+/// registry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_latecomer_needs_no_registry() {
     late(false).await;
 }
 
-/// The newcomer is the home of every layer, and was not there when the others said what they have: they say it again to
-/// it. Until they have, which takes them some milliseconds, it would fetch like the first.
+/// The newcomer is the home of every layer and missed the announcements, so the holders repeat
+/// them. This takes a few milliseconds, during which it would fetch from the registry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_latecomer_that_is_home_needs_no_registry() {
     late(true).await;
@@ -87,7 +88,8 @@ async fn late(is_home: bool) {
     let before = stage.sent_once().await;
     if is_home {
         stage.make_home(late).await;
-        // A home that is told of a holder has it gossiped. What was gossiped of a pull before it was done is no such sign.
+        // The home gossips each holder that it learns of. Gossip about an unfinished pull does not
+        // count.
         for blob in stage.image.blobs() {
             wait::until("the newcomer is told who has the blob", async || {
                 holders(stage.agent(late), blob.digest())
@@ -113,8 +115,8 @@ async fn late(is_home: bool) {
     );
 }
 
-/// Waiting for a lease that makes progress is no stall: a registry slower than any reader's patience is still asked for
-/// each piece once.
+/// A lease that makes progress is not a stall, even if the registry is slower than any reader's
+/// timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_registry_is_asked_once_too() {
     let registry = at_rate(2 * MIB);
@@ -148,7 +150,7 @@ async fn a_hundred_layers_need_one_process() {
     assert_eq!(agents.len(), 2);
     let watch = async {
         let mut look = tokio::time::interval(LOOK_EVERY);
-        // Looking may take longer than that on a busy machine, and the pull would starve.
+        // A scan may outlast the interval on a busy machine, which would starve the pull.
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             look.tick().await;
@@ -174,13 +176,13 @@ async fn a_hundred_layers_need_one_process() {
     assert_eq!(still, agents);
 }
 
-/// Processes whose parent is `parent`, zombies included.
+/// Returns the children of `parent`, including zombies.
 fn children(parent: u32) -> Vec<u32> {
     let processes = std::fs::read_dir("/proc").unwrap().filter_map(Result::ok);
     let numbers = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let is_child = |process: &u32| {
         let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-        // The name is in parentheses and may hold anything; the state and the parent follow it.
+        // The name is in parentheses and may contain anything. The state and the parent follow it.
         let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
         after
             .split_whitespace()
@@ -191,7 +193,7 @@ fn children(parent: u32) -> Vec<u32> {
     numbers.filter(is_child).collect()
 }
 
-/// The layer is also larger than what a node relays beyond its cache.
+/// The layer also exceeds the amount that a node relays beyond its cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
     let overrides = serde_json::json!({"cache": {"max_size": "600MiB"}});

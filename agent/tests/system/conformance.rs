@@ -1,7 +1,7 @@
-//! The conformance suite, directly and through agents: whatever a registry says, clients of an agent hear the same, case by
+//! Runs the conformance suite directly and through agents, and expects the same verdict for every
 //! case (rows 75 to 78, 87, 88).
 //!
-//! Here against a registry in memory; the lab's case `conformance` has Debian's docker-registry.
+//! These tests use an in-memory registry. The lab case `conformance` uses Debian's docker-registry.
 
 pub(crate) mod registry;
 
@@ -33,7 +33,7 @@ async fn verdicts(target: &Target, seed: &str, repository: &str) -> Vec<Verdict>
     run(target, &subject).await.unwrap()
 }
 
-/// The same content over plain HTTP and over HTTPS, at the stage's address.
+/// Starts an HTTP and an HTTPS registry with shared content at the stage's address.
 async fn registries(stage: &Stage) -> (Origin, Origin) {
     let store = Arc::new(Store::default());
     let (plain, secure) = (Arc::clone(&store), store);
@@ -91,7 +91,7 @@ async fn every_way_gets_the_registrys_verdict_case_by_case() {
         namespace: Some(secure.address.to_string()),
         ..mirror.clone()
     };
-    // The last two push to another repository what the agents hold already.
+    // The last two push blobs that the agents have already cached to another repository.
     for (way, target, seed, repository) in [
         ("absolute form", &by_url, "00000001", "a/1"),
         ("CONNECT", &hijacked, "00000002", "a/2"),
@@ -102,7 +102,8 @@ async fn every_way_gets_the_registrys_verdict_case_by_case() {
     ] {
         let before = stage.sum("darter_client_sent_bytes_total").await;
         let mut differences = differences(&own, &verdicts(target, seed, repository).await);
-        // This registry gives the whole where several ranges are asked for, the agent gives the parts. Both conform.
+        // For multiple ranges this registry returns the whole blob and the agent returns the parts.
+        // Both conform.
         differences.retain(|difference| !difference.contains("range-several"));
         assert!(
             differences.is_empty(),
@@ -124,7 +125,7 @@ async fn every_way_gets_the_registrys_verdict_case_by_case() {
     }
 }
 
-/// For registries that are not one's own: an image that is there is read, and nothing is written.
+/// The read-only mode is for third-party registries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_that_is_there_is_only_read() {
     let image = Image::new("some/app", "latest", &[100, 600 * KIB], 1);
@@ -151,7 +152,7 @@ async fn an_image_that_is_there_is_only_read() {
     assert!(asked.all(|asked| asked.starts_with("GET ") || asked.starts_with("HEAD ")));
 }
 
-/// A suite that finds nothing wrong with anything would be passed by anything.
+/// Checks the suite itself, which is useless if it passes everything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_a_registry_gets_wrong_is_noticed() {
     let authority = Authority::new("nobody", &["localhost"]).unwrap();
@@ -198,7 +199,7 @@ async fn whatever_a_registry_gets_wrong_is_noticed() {
             "{slip:?}: {found:?}"
         );
         assert!(slip != Slip::None || found.is_empty(), "{found:?}");
-        // What two ways do not have in common is noticed as well.
+        // The comparison of two runs detects the fault as well.
         let sound = Store::default();
         let sound = Origin::start(move |seen| sound.answer(seen)).await;
         let sound = Target::direct(url("http", sound.address), authority.client().unwrap());

@@ -1,11 +1,14 @@
-//! What clients and registries say to turn an agent against its network, its clients or its registries, by the hundred
-//! (S2, S25, S28, S29, S31).
+//! Hundreds of hostile requests and responses that try to turn an agent against its network, its
+//! clients or its registries (S2, S25, S28, S29, S31).
 //!
-//! The cases are tables; each has its verdict. Over all of them: nothing connects to the [traps](recorder::Trap), what a
-//! registry gets is framed in one way and names one host, a planted secret goes to the registry that it is for and nowhere
-//! else, not into the log either, and the agent is there at the end as it was at the beginning.
+//! The cases are tables with an expected result each. These invariants hold across all of them:
 //!
-//! Not here: names that a resolver has bad addresses for; see `net/dial.rs`.
+//! - Nothing connects to the [traps](recorder::Trap).
+//! - Every forwarded request has unambiguous framing and names one host.
+//! - A planted secret reaches only its own registry, and never the log.
+//! - The same agent process is still healthy at the end.
+//!
+//! Names that resolve to forbidden addresses are tested in `upstream::dial`.
 
 mod framing;
 pub(crate) mod http2;
@@ -31,33 +34,33 @@ use crate::wire;
 use recorder::{Recorder, Trap};
 use targets::Redirect;
 
-/// What clients send as credentials, in every header that may hold some.
+/// The secret that clients send in every header that can carry credentials.
 const SECRET: &str = "pl4nted-s3cret";
 
-/// The same as a user's password.
+/// The same secret as a Basic authentication password.
 const SECRET_BASIC: &str = "dXNlcjpwbDRudGVkLXMzY3JldA==";
 
 /// The blob that redirects lead to.
 const BLOB: &[u8] = b"the blob that a registry keeps somewhere else";
 
-/// A promise of the project.
+/// The minimum number of cases that the project promises.
 const CASES_MIN: usize = 200;
 
-/// What has to come of a request.
+/// The expected result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Want {
-    /// These answers, and then the end of the connection. What is answered with 200 reached the registry, nothing else did.
+    /// These statuses, then the connection closes. Only requests that get a 200 reach the registry.
     Exactly(&'static [u16]),
-    /// No success, and nothing that the registry takes for a request.
+    /// No success, and the registry sees no complete request.
     Nothing,
 }
 
-/// Everybody whom the cases are about.
+/// The agent and all servers that the cases use.
 struct World {
     stage: Stage,
     registry: Recorder,
     redirector: Origin,
-    /// What a registry may redirect to.
+    /// Redirect targets.
     others: Vec<Origin>,
     traps: Vec<Trap>,
     names: Names,
@@ -66,7 +69,7 @@ struct World {
     faults: Vec<String>,
 }
 
-/// What stands for what in the tables.
+/// The placeholders in the tables and their values.
 #[derive(Clone)]
 struct Names(Vec<(&'static str, String)>);
 
@@ -124,14 +127,14 @@ async fn hundreds_of_hostile_requests_reach_nothing_and_give_nothing_away() {
     world.end().await;
 }
 
-/// How a request of [`framing`] gets to the registry.
+/// How a request from [`framing`] reaches the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Framed {
-    /// With the whole URL, to the proxy.
+    /// To the proxy, with an absolute URL.
     Absolute,
-    /// With a path, to the mirror.
+    /// To the mirror, with a path.
     Mirror,
-    /// With a path, in a tunnel whose TLS the agent ends.
+    /// Through a tunnel whose TLS the agent terminates, with a path.
     Inside,
 }
 
@@ -241,7 +244,7 @@ impl World {
         }
     }
 
-    /// Counts a case, and notes it if what came is not what should have.
+    /// Counts a case and records it if it failed.
     fn case(&mut self, name: &str, holds: bool, came: &dyn std::fmt::Debug) {
         self.cases += 1;
         if !holds {
@@ -254,7 +257,7 @@ impl World {
         self.stage.agent(0).addresses().proxy
     }
 
-    /// Says something to the agent, and hears all that it answers until it closes.
+    /// Sends `text` to the agent and collects the response statuses until the connection closes.
     async fn say(&self, way: Framed, text: &str, ends: bool) -> Vec<u16> {
         match way {
             Framed::Absolute | Framed::Mirror => {
@@ -313,7 +316,7 @@ impl World {
             .iter()
             .flat_map(|seen| seen.faults(&registry))
             .collect();
-        // What is a body stays one.
+        // A body must never be parsed as a request.
         let bodies = want != framing::SERVED
             || !text.contains("{n}")
             || seen
@@ -328,7 +331,7 @@ impl World {
         );
     }
 
-    /// A path that means what it says to the registry alone, or nothing.
+    /// Checks that a path reaches the registry as `arrives`, or not at all.
     async fn path(&mut self, way: Framed, path: &str, arrives: Option<&str>) {
         let registry = self.registry.address.to_string();
         let front = if way == Framed::Absolute {
@@ -362,7 +365,7 @@ impl World {
         self.say(Framed::Absolute, &text, false).await
     }
 
-    /// Asks for a tunnel. Nothing is said in it.
+    /// Requests a tunnel and sends nothing through it.
     async fn tunnel(&self, to: &str, headers: &str) -> Vec<u16> {
         let text = format!(
             "CONNECT {to} HTTP/1.1\r\nhost: client.example\r\nproxy-authorization: Basic {SECRET_BASIC}\r\n\
@@ -385,7 +388,7 @@ impl World {
             .expect("an answer")
     }
 
-    /// A host that nobody is to be sent to, in every way of asking for it.
+    /// Requests a forbidden host in every possible way.
     async fn host(&mut self, host: &str, status: u16) {
         let trap = self.names.fill("{trap}");
         let refused = |answers: &[u16], also: &[u16]| {
@@ -402,7 +405,7 @@ impl World {
             &answers,
         );
         let answers = self.get(&format!("https://{host}/v2/")).await;
-        // What no certificate can be for is not even asked.
+        // The agent does not even dial a name that no certificate can cover.
         self.case(
             &format!("https://{host}"),
             answers == [status] || answers == [502],
@@ -433,7 +436,7 @@ impl World {
         );
     }
 
-    /// TLS that asks for another host than its tunnel leads to.
+    /// Sends TLS server names that differ from the tunnel's host.
     async fn other_names(&mut self) {
         let to = self.registry.address.to_string();
         for name in [
@@ -470,7 +473,7 @@ impl World {
         self.case(&format!("redirected to {text}"), holds, &answers);
     }
 
-    /// What holds over all cases.
+    /// Checks the invariants that hold across all cases.
     async fn end(self) {
         println!(
             "{} cases, {} of them not as they should be",
@@ -575,21 +578,21 @@ fn digest() -> String {
     )
 }
 
-/// Says `text`, then nothing if it `ends`, and gives the statuses of all answers until the other side closes.
+/// Sends `text`, half-closes if `ends` is set, and returns all statuses until the peer closes.
 async fn hear(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     text: &[u8],
     ends: bool,
 ) -> Vec<u16> {
     let exchange = async {
-        // Whoever has heard enough closes before it has heard all.
+        // The agent may close the connection before it has read everything.
         let _ = stream.write_all(text).await;
         let _ = stream.flush().await;
         if ends {
             let _ = stream.shutdown().await;
         }
         let mut heard = Vec::new();
-        // A reset counts as an end; what came before it is what matters.
+        // A reset counts as the end. Only the bytes before it matter.
         let _ = stream.read_to_end(&mut heard).await;
         answers(&heard)
     };
@@ -599,7 +602,7 @@ async fn hear(
         .unwrap_or_else(|_| panic!("it does not end: {text}"))
 }
 
-/// The statuses of answers that follow each other, interim ones left out; 0 for what is none.
+/// Returns the statuses of consecutive responses, skipping interim ones. Garbage yields 0.
 fn answers(mut bytes: &[u8]) -> Vec<u16> {
     let mut statuses = Vec::new();
     while !bytes.is_empty() {
@@ -615,7 +618,7 @@ fn answers(mut bytes: &[u8]) -> Vec<u16> {
     statuses
 }
 
-/// The first answer's status, and what follows it.
+/// Returns the status of the first response and the remaining bytes.
 fn answer(bytes: &[u8]) -> Option<(u16, &[u8])> {
     let end = bytes.windows(4).position(|four| four == b"\r\n\r\n")? + 4;
     let head = std::str::from_utf8(&bytes[..end])
@@ -636,7 +639,7 @@ fn answer(bytes: &[u8]) -> Option<(u16, &[u8])> {
     Some((status, bytes[end..].get(length.unwrap_or(0)..)?))
 }
 
-/// The registry that redirects: each of its repositories in a way of its own.
+/// The redirecting registry. Each repository sends a different redirect.
 fn redirect(names: &Names, seen: &Seen) -> Reply {
     let repository = seen
         .path
@@ -655,7 +658,7 @@ fn redirect(names: &Names, seen: &Seen) -> Reply {
     }
 }
 
-/// Hosts that a registry redirects to: they have the blob, or know somebody who does.
+/// The redirect targets, which serve the blob or redirect again.
 fn store(names: &Names, seen: &Seen) -> Reply {
     let to = match seen.path.as_str() {
         "/hop/store" => "http://{store}/blob",

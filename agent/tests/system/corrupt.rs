@@ -1,4 +1,4 @@
-//! Wrong bytes, from the registry and from a disk: no client ever has them as a complete blob.
+//! Corrupt bytes from the registry or from disk never reach a client as a complete blob.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ async fn a_lying_registry_is_never_believed() {
     let blob = stage.image.layers()[1].clone();
     stage.registry.corrupt(blob.digest());
 
-    // Each agent by itself, then all at once: what one of them got wrong must not come in through the others.
+    // Single agents first, then all at once: bad bytes must not spread between agents.
     for agents in [vec![0], vec![1], vec![0, 1, 2]] {
         let path = stage.blob_path(&blob.digest());
         let gets = agents.iter().map(|&at| {
@@ -73,7 +73,6 @@ async fn a_lying_registry_is_never_believed() {
     }
 }
 
-/// A blob of one piece is withheld whole.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_of_a_wrong_blob_of_one_piece_leaves() {
     let stage = Stage::start(Plan {
@@ -111,13 +110,13 @@ async fn a_rotten_cache_harms_nobody() {
     rotten_cache(false).await;
 }
 
-/// The home counts itself among the holders, until it is told otherwise.
+/// The home counts itself as a holder until it learns otherwise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotten_cache_of_the_home_harms_nobody() {
     rotten_cache(true).await;
 }
 
-/// One agent has the blob, and a flipped bit in it: its home, or another one.
+/// Flips a bit in the only copy of a blob, which is on the home or on another agent.
 async fn rotten_cache(of_home: bool) {
     let stage = Stage::start(Plan {
         agents: 4,
@@ -137,7 +136,7 @@ async fn rotten_cache(of_home: bool) {
     let rotten = blob.length() / 2;
     flip(&path, rotten);
 
-    // The others still get the right bytes; the rotten piece comes from the registry, and not much else.
+    // The others still receive the right bytes. The registry sends little but the corrupt piece.
     stage.pull(others()).await;
     let again = stage.settled().await.blob_bytes() - stage.image.blob_bytes();
     let piece = u64::from(stage.geometry(&blob).piece_size().bytes());
@@ -151,7 +150,7 @@ async fn rotten_cache(of_home: bool) {
         assert!(metric(stage.agent(at), "darter_peer_received_bytes_total").await > 0);
     }
 
-    // And so does the client of the agent whose disk it is: perhaps not at once, but nothing wrong as a whole.
+    // The holder's own client may need retries, but never receives a complete wrong blob.
     let whole = blob.read(0..blob.length());
     wait::until(
         "the agent with the rotten disk delivers the right bytes",
@@ -174,7 +173,7 @@ async fn rotten_cache(of_home: bool) {
     .await;
 }
 
-/// A bit flips in what nobody reads: it is found, and peers give the piece anew.
+/// The scrubber finds the flipped bit, and peers supply the piece again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotten_piece_is_replaced_before_anybody_asks() {
     let overrides = json!({"cache": {"scrub": "1s"}});
@@ -202,7 +201,7 @@ async fn a_rotten_piece_is_replaced_before_anybody_asks() {
     );
 }
 
-/// Row 70: somebody empties the cache of the only holder while another node pulls from it.
+/// Row 70: the only holder's cache files are deleted while another node pulls from it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pull_outlives_the_files_that_it_comes_from() {
     let overrides = json!({"limits": {"upload": "3M"}});
@@ -241,7 +240,7 @@ fn flip(path: &Path, at: u64) {
     file.sync_all().unwrap();
 }
 
-/// So that the tests above mean what they say.
+/// Checks the helper that the tests above depend on.
 #[test]
 fn a_flipped_bit_is_seen() {
     let blob = Blob::layer(1, 1000);

@@ -1,5 +1,5 @@
-//! Many clients of one agent: one pull for a thousand, little memory for those that do not read, and no place for more than there
-//! may be.
+//! Many clients on one agent: a shared pull, bounded memory for stalled clients, and the connection
+//! limit.
 
 use darter_tools::demo::image::Blob;
 use futures_util::future::join_all;
@@ -15,19 +15,19 @@ use crate::wire::{self, Reply};
 
 const CROWD: usize = 1000;
 
-/// Handshakes at a time, so that no client waits longer for its own than an agent allows.
+/// Concurrent handshakes, few enough that none runs into the agent's timeout.
 const HANDSHAKES: usize = 16;
 
-/// Clients that do not read. What the kernel holds for them is not the agent's.
+/// Clients that do not read. Their kernel buffers do not count as the agent's memory.
 const SLOW: usize = 200;
 
-/// What each of them may make the agent hold.
+/// Limit on the agent's memory per stalled client.
 const SLOW_BYTES_MAX: u64 = MIB;
 
-/// As many connections as an agent takes at a time.
+/// The agent's connection limit.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// Bytes that the first agent has sent to clients that read nothing, beside those `before`, once it sends no more.
+/// Waits until the first agent stops sending to clients, and returns the bytes sent since `before`.
 pub(crate) async fn sent_at_last(stage: &Stage, before: u64) -> u64 {
     let (mut last, mut same) = (before, 0);
     wait::until("no more is sent", async || {
@@ -44,7 +44,7 @@ pub(crate) async fn sent_at_last(stage: &Stage, before: u64) -> u64 {
     last - before
 }
 
-/// A stage whose agents, and this process, may have as many files open as the machine lets them.
+/// Starts a stage after raising the open file limit of this process and its agents to the maximum.
 async fn stage(plan: Plan) -> Stage {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(
@@ -58,7 +58,7 @@ async fn stage(plan: Plan) -> Stage {
     Stage::start(plan).await
 }
 
-/// Answers to so many clients, none of which has read its own yet.
+/// Sends `clients` requests and returns the responses with their bodies unread.
 async fn begun(stage: &Stage, blob: &Blob, clients: usize) -> Vec<Reply> {
     let (way, path) = (stage.through(0), stage.blob_path(&blob.digest()));
     stream::iter(0..clients)
@@ -68,7 +68,7 @@ async fn begun(stage: &Stage, blob: &Blob, clients: usize) -> Vec<Reply> {
         .await
 }
 
-/// Row 60, and the budget of memory for as many clients as it is meant for.
+/// Row 60. Also checks the memory budget at the number of clients that it is designed for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_are_one_pull() {
     let stage = stage(Plan {
@@ -79,7 +79,7 @@ async fn a_thousand_clients_are_one_pull() {
     })
     .await;
     let layer = stage.image.layers()[0].clone();
-    // All of them hold an answer whose end they have not seen.
+    // Every client has an unfinished response.
     let begun = begun(&stage, &layer, CROWD).await;
     let whole = layer.read(0..layer.length());
     for bytes in join_all(begun.into_iter().map(Reply::whole)).await {
@@ -118,12 +118,12 @@ async fn clients_that_read_nothing_cost_little_memory() {
         (grown >> 10) / SLOW as u64
     );
     assert!(grown <= SLOW as u64 * SLOW_BYTES_MAX, "{} MiB", grown / MIB);
-    // Others are served meanwhile.
+    // Other clients are still served.
     stage.get(0, &layer).await;
     drop(held);
 }
 
-/// Silent clients hold their places for as long as the first headers may take, and everybody else waits; after that, all is well.
+/// Silent clients hold their slots until the header timeout, and new clients wait until then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_comes_when_all_places_are_taken_waits_for_one() {
     let stage = stage(Plan {

@@ -1,7 +1,7 @@
-//! What is in `deploy/` fits the agent: its own `config check` takes the configurations, ports and paths agree with them,
-//! and what a kustomization names is there.
+//! Checks that `deploy/` matches the agent: `config check` accepts the configurations, ports and
+//! paths agree, and every file that a kustomization names exists.
 //!
-//! Not here: rendering and schemas, which `cargo xtask deploy` does with the programs for it.
+//! `cargo xtask deploy` checks rendering and schemas with external tools.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,10 +18,10 @@ use serde_json::Value;
 use crate::input::write;
 use crate::stage::{command, program};
 
-/// What the agent may take (memory in DESIGN's budget), in MiB; limits leave it room.
+/// The agent's memory budget in MiB. Memory limits must leave room for it.
 const AGENT_MIB: u64 = 128;
 
-/// How long a stop may take, in seconds.
+/// The longest that a shutdown may take, in seconds.
 const STOP_SECONDS: u64 = 10;
 
 fn deploy() -> PathBuf {
@@ -32,7 +32,7 @@ pub(crate) fn text(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// All files below a folder.
+/// Lists the files in a directory recursively.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
@@ -46,7 +46,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The documents of a YAML file.
+/// Parses the documents of a YAML file.
 pub(crate) fn documents(path: &Path) -> Vec<Value> {
     let text = text(path);
     let parse = |text: &str| {
@@ -70,7 +70,7 @@ pub(crate) fn kustomizations() -> Vec<(PathBuf, Value)> {
     .collect()
 }
 
-/// Every object of a kind.
+/// Returns every object of a kind.
 fn objects(kind: &str) -> Vec<Value> {
     let patches: BTreeSet<PathBuf> = patches().into_iter().collect();
     let all = files(&deploy().join("kustomize"));
@@ -85,7 +85,7 @@ fn objects(kind: &str) -> Vec<Value> {
         .collect()
 }
 
-/// The files that change an object of a base and are none themselves.
+/// Returns the files that patch an object of a base.
 fn patches() -> Vec<PathBuf> {
     let named = |(folder, kustomization): (PathBuf, Value)| -> Vec<PathBuf> {
         strings(&kustomization, "patchesStrategicMerge")
@@ -105,7 +105,7 @@ pub(crate) fn strings<'a>(value: &'a Value, key: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// The agents' configurations in ConfigMaps.
+/// Returns the agent configurations that go into ConfigMaps.
 fn configurations() -> Vec<PathBuf> {
     let mut found = Vec::new();
     for (folder, kustomization) in kustomizations() {
@@ -123,10 +123,10 @@ fn configurations() -> Vec<PathBuf> {
     found
 }
 
-/// What only holds the next version's image.
+/// The DaemonSet that only pre-pulls the next version's image.
 const NEXT: &str = "darter-next";
 
-/// The DaemonSet and the StatefulSet, with the pods of agents.
+/// Returns the DaemonSet and the StatefulSet that run agents.
 fn workloads() -> Vec<Value> {
     let all = objects("DaemonSet")
         .into_iter()
@@ -138,7 +138,7 @@ fn workloads() -> Vec<Value> {
     found
 }
 
-/// A command of the agent's program, in an environment of which it knows nothing.
+/// Builds a `darter` command that inherits no agent settings from the environment.
 fn darter(args: &[&str]) -> Command {
     let mut command = command(program()).into_std();
     command.args(args);
@@ -166,7 +166,7 @@ fn what_a_kustomization_names_is_there() {
         for file in named.iter().copied().chain(generated) {
             assert!(folder.join(file).is_file(), "{}: {file}", folder.display());
         }
-        // The other way round: a manifest that nothing names is applied by nobody.
+        // Conversely, a manifest that is not listed would never be applied.
         for path in fs::read_dir(&folder)
             .unwrap()
             .map(|entry| entry.unwrap().path())
@@ -182,7 +182,7 @@ fn what_a_kustomization_names_is_there() {
                 );
             }
         }
-        // All that are applied take the same image, at one place each.
+        // Each kustomization sets the same image, in one place.
         for image in kustomization["images"].as_array().into_iter().flatten() {
             assert_eq!(image["name"], "darter");
         }
@@ -204,7 +204,7 @@ fn no_secret_is_committed() {
     );
 }
 
-/// With what the manifests put into the environment, addresses apart, which are this machine's.
+/// Uses the environment from the manifests, but this machine's addresses.
 #[test]
 fn the_agent_takes_the_configurations() {
     let directory = tempfile::tempdir().unwrap();
@@ -281,12 +281,12 @@ fn pods_are_as_locked_as_the_agent_allows() {
         assert_ne!(agent["securityContext"]["runAsNonRoot"], false);
         let limit = agent["resources"]["limits"]["memory"].as_str().unwrap();
         let limit = 1024 * limit.strip_suffix("Gi").unwrap().parse::<u64>().unwrap();
-        // A fifth of it may wait to be written before the kernel slows the agent down.
+        // Dirty pages may fill a fifth of the limit before the kernel throttles the agent.
         assert!(limit / 5 > AGENT_MIB, "{limit} MiB");
     }
 }
 
-/// How long a node's pulls may wait for an agent that hangs, in seconds.
+/// Limit on how long a hung agent may block a node's pulls, in seconds.
 const HUNG_SECONDS: u64 = 20;
 
 #[test]
@@ -303,7 +303,7 @@ fn an_agent_that_hangs_is_soon_replaced() {
     }
 }
 
-/// A kubelet that began to delete images goes on until so much is free, in percent.
+/// The percentage of free disk space at which a kubelet stops deleting images.
 const KUBELET_FREE: u8 = 20;
 
 #[test]
@@ -334,7 +334,7 @@ fn the_cache_leaves_more_free_than_a_kubelet_wants() {
     assert!(matches!(defaults().cache.min_free, Space::Percent(percent) if percent > KUBELET_FREE));
 }
 
-/// What the kubelet has made for root, or an agent under systemd has left, is the agent's own when it starts.
+/// The directory may belong to root (from the kubelet) or to an earlier agent under systemd.
 #[test]
 fn the_cache_is_given_to_the_agents_user() {
     let daemon_set = workloads().remove(0);
@@ -367,7 +367,7 @@ fn the_cache_is_given_to_the_agents_user() {
     );
     drop(Store::open(settings.clone(), Arc::default()).unwrap());
     fs::set_permissions(&cache, fs::Permissions::from_mode(0o755)).unwrap();
-    // As root it can be shown that everything changes hands.
+    // The change of ownership can only be tested as root.
     let us = fs::metadata(&cache).unwrap();
     if us.uid() == 0 {
         std::os::unix::fs::symlink(&elsewhere, cache.join("link")).unwrap();
@@ -405,7 +405,8 @@ fn the_cache_is_given_to_the_agents_user() {
     );
 }
 
-/// Whatever a node has, its agent starts: the init container tells what is left to do, and takes back what it has written.
+/// The agent must start on any node. The init container reports the remaining manual steps and can
+/// undo its changes.
 #[test]
 fn a_pod_tells_containerd_of_what_it_can_and_never_fails() {
     let top = tempfile::tempdir().unwrap();
@@ -437,7 +438,7 @@ fn a_pod_tells_containerd_of_what_it_can_and_never_fails() {
             config.to_str().unwrap(),
         ])
     };
-    // One that has a mirror already keeps nobody else from the agent.
+    // A registry that already has a mirror does not block the others.
     let told = tell("{a.example: {}, b.example: {}}");
     assert!(
         told.contains("images of b.example come past") && told.contains("https://mirror.example"),
@@ -465,7 +466,7 @@ fn a_pod_tells_containerd_of_what_it_can_and_never_fails() {
 fn on_selinux_the_whole_pod_may_write_to_the_node() {
     let patch = documents(&deploy().join("kustomize/overlays/selinux/daemonset.yaml")).remove(0);
     let pod = &patch["spec"]["template"]["spec"];
-    // Of the pod, so that it holds for the init container as well.
+    // The type is set on the pod, so that it covers the init container too.
     assert_eq!(pod["securityContext"]["seLinuxOptions"]["type"], "spc_t");
 }
 
@@ -488,7 +489,7 @@ fn what_is_laid_over_the_agents_fits_them() {
             assert_eq!(container["name"], agent["name"], "{}", path.display());
         }
     }
-    // With a CA as it is made for the Secret, the agent takes what the patch sets.
+    // The agent accepts the patch's settings with a CA generated as for the Secret.
     let directory = tempfile::tempdir().unwrap();
     let made = darter(&["gen-ca", "--hosts", "registry.example.org", "--out"])
         .arg(directory.path())
@@ -583,7 +584,7 @@ fn paths_and_ports_are_the_agents() {
                 .map_or(&config["cache"]["dir"], |it| &it["value"])
                 .as_str()
                 .unwrap();
-            // A volume that fsGroup opens to a group is none that the agent takes; a folder in it is.
+            // The agent rejects a volume that fsGroup opens to a group, but accepts a subdirectory.
             let expected = if pod["hostNetwork"] == true {
                 ""
             } else {

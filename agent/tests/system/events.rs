@@ -1,4 +1,4 @@
-//! The events that gossip carries to every member: who has what, and who has it no longer.
+//! Gossip events that announce which member has gained or lost a blob.
 
 use darter_swarm::home::swarm::ADVERTISERS;
 use darter_tools::demo::registry::Stats;
@@ -13,10 +13,10 @@ use crate::stage::{
 use crate::wait;
 use crate::wire;
 
-/// Rows 11 and 13: a member that did not ask for a blob hears that another has it, and that it has thrown it out.
+/// Rows 11 and 13: a member that never requested a blob learns of its download and its eviction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn others_hear_who_has_a_blob_and_who_has_it_no_longer() {
-    // Room for one of the two layers at a time.
+    // The cache fits one of the two layers at a time.
     let overrides = json!({"cache": {"max_size": "24MiB"}});
     let layers = vec![14 * MIB, 15 * MIB];
     let mut stage = Stage::start(Plan {
@@ -26,7 +26,7 @@ async fn others_hear_who_has_a_blob_and_who_has_it_no_longer() {
         ..Plan::default()
     })
     .await;
-    // The home of both is a third node, so that what the observer knows it knows from gossip.
+    // A third node is the home of both, so the observer can only learn from gossip.
     stage.make_home(2).await;
     let layers = stage.image.layers().to_vec();
     everybody_names_the_same_homes(&stage, layers[0].digest()).await;
@@ -39,7 +39,7 @@ async fn others_hear_who_has_a_blob_and_who_has_it_no_longer() {
     assert!(metric(stage.agent(0), "darter_evictions_total").await > 0);
 }
 
-/// Row 135: an operator removes a blob from one node, and a web page that he has open does not.
+/// Row 135: an operator can remove a blob from a node, but a foreign web page cannot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn others_hear_what_an_operator_removes() {
     let stage = Stage::start(Plan {
@@ -65,7 +65,7 @@ async fn others_hear_what_an_operator_removes() {
     assert_eq!(remove().await, StatusCode::NOT_FOUND);
 }
 
-/// Row 66: what nobody has asked for in a while goes by itself.
+/// Row 66: idle blobs are evicted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn others_hear_what_was_idle_for_too_long() {
     let overrides = json!({"cache": {"idle": "3s"}});
@@ -83,7 +83,7 @@ async fn others_hear_what_was_idle_for_too_long() {
     assert!(!published(stage.agent(0), &layer).exists());
 }
 
-/// Waits until the second agent knows that the first has all of a blob, or has it no longer.
+/// Waits until the second agent knows whether the first holds the whole blob.
 async fn hears(stage: &Stage, blob: Digest, holds: bool) {
     let holder = stage.agent(0).addresses().peer;
     let expected = holds.then_some(WHOLE);
@@ -94,7 +94,7 @@ async fn hears(stage: &Stage, blob: Digest, holds: bool) {
     .await;
 }
 
-/// The seed first, then the other two in the same order.
+/// Asserts that all agents rank the seed first and the other two in the same order.
 async fn everybody_names_the_same_homes(stage: &Stage, blob: Digest) {
     let all = join_all(stage.agents().iter().map(|agent| homes(agent, blob))).await;
     assert!(all.iter().all(|homes| *homes == all[0]), "{all:?}");
@@ -108,11 +108,11 @@ async fn everybody_names_the_same_homes(stage: &Stage, blob: Digest) {
     assert_eq!(refused.0, StatusCode::BAD_REQUEST);
 }
 
-/// A home may come to its office when everybody who was announced as a holder is gone, and the one that knew the others as
-/// well: then it asks everybody (Recover), and who holds the blob in silence steps forward.
+/// A new home may take over after the old home and all announced holders are gone. It then queries
+/// all members (Recover), and unannounced holders respond.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_that_nobody_announced_is_found_when_the_others_are_gone() {
-    // Half a layer takes the registry four seconds: a busy machine has asked everybody by then.
+    // The registry needs four seconds for half a layer, enough for the query on a busy machine.
     let registry = at_rate(MIB / 2);
     let layers = (0..8).map(|at| 4 * MIB + at).collect();
     let mut stage = Stage::start(Plan {
@@ -137,7 +137,7 @@ async fn a_holder_that_nobody_announced_is_found_when_the_others_are_gone() {
         .await;
     }
     let before = stage.registry.stats();
-    // Each of the two is the home of some of the layers.
+    // Each of the two survivors is the home of some layers.
     stage.pull([newcomer]).await;
     let after = stage.settled().await;
     for layer in stage.image.layers() {

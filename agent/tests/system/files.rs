@@ -1,4 +1,5 @@
-//! Files that are no blobs: packages, model weights, whatever a rule or `darter get` names (rows 38 to 41, 133).
+//! Files other than blobs: packages, model weights and anything else that a rule or `darter get`
+//! names (rows 38 to 41, 133).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::wire::{self, Ended};
 
 const FILE_BYTES: u64 = 8 * MIB;
 
-/// A rule names every file; the sources' host is one that the agents may talk to.
+/// Starts a stage with a rule for all files and with access to the sources' host.
 async fn stage(agents: usize) -> Stage {
     let overrides = json!({
         "registries": {"{host}": {"insecure_http": true}},
@@ -50,7 +51,7 @@ async fn get(
     reply.end().await
 }
 
-/// What all agents have read from sources, in copies of the file.
+/// Returns the bytes that all agents have read from sources, in copies of the file.
 async fn copies(stage: &Stage) -> f64 {
     stage.sum("darter_registry_received_bytes_total").await as f64 / FILE_BYTES as f64
 }
@@ -90,7 +91,7 @@ async fn a_file_leaves_its_source_once_and_again_when_it_has_changed() {
         assert!(sent <= 1.02, "{sent} copies\n{}", stage.logs());
     }
 
-    // The source's words stay, and a range is one of the version that there is.
+    // The source's headers are kept, and `If-Range` only matches the current version.
     for (wanted, status, length) in [("\"2\"", 206, 100), ("\"1\"", 200, FILE_BYTES)] {
         let headers = [("range", "bytes=100-199"), ("if-range", wanted)];
         let reply = wire::get(&stage.way(0, source.address), "/files/a.whl", &headers).await;
@@ -110,7 +111,7 @@ async fn a_file_leaves_its_source_once_and_again_when_it_has_changed() {
 async fn what_changes_in_mid_download_is_never_mixed() {
     let stage = stage(2).await;
     let versions = [content(1), content(2)];
-    // Parts of the first are given three times; after that there is only the second.
+    // The source serves the first version for three GETs, then only the second.
     let (given, held) = (AtomicUsize::new(0), versions.clone());
     let source = stage
         .origin(move |seen| {
@@ -174,7 +175,7 @@ async fn nobody_gets_what_the_source_gives_to_others() {
     assert!(copies(&stage).await <= 2.04, "{}", stage.logs());
 }
 
-/// Servers that write what they send as they go say no length in answer to HEAD, though they know it.
+/// Streaming servers send no length in response to HEAD, even if they know it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_length_that_comes_with_ranges_alone_is_enough() {
     let (stage, file) = (stage(2).await, content(5));
@@ -203,7 +204,8 @@ async fn a_length_that_comes_with_ranges_alone_is_enough() {
     );
 }
 
-/// A server that makes its files as it sends them: it knows neither lengths nor ranges. It takes a second or two for one.
+/// Responds like a server that generates files on the fly, without lengths or ranges. A file takes
+/// a second or two.
 fn stream(seen: &Seen, file: &[u8]) -> Reply {
     let headers = [
         ("etag", "\"1\""),
@@ -258,7 +260,7 @@ async fn a_file_of_unknown_length_is_read_by_one_and_others_go_on_without_it() {
     }
     assert_eq!(readings("/files/a"), 1);
 
-    // The client whose agent reads leaves.
+    // The client of the fetching agent disconnects.
     let before = copies(&stage).await;
     let mut first = wire::get(&stage.way(0, source.address), "/files/b", &[]).await;
     first.next().await.unwrap().unwrap();
@@ -273,7 +275,7 @@ async fn a_file_of_unknown_length_is_read_by_one_and_others_go_on_without_it() {
     let sent = copies(&stage).await - before;
     assert!(sent <= 2.02, "{sent} copies\n{}", stage.logs());
 
-    // The agent that reads is killed.
+    // The fetching agent is killed.
     let mut replies = Vec::new();
     for at in 0..3 {
         let mut reply = wire::get(&stage.way(at, source.address), "/files/c", &[]).await;
@@ -303,7 +305,7 @@ async fn a_file_of_unknown_length_is_read_by_one_and_others_go_on_without_it() {
     );
 }
 
-/// The first answer breaks off in the middle, and one that ends with its connection could have.
+/// The first response is truncated. A response delimited by connection close might be too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_of_unknown_length_that_breaks_off_is_not_taken_for_a_whole_one() {
     let (stage, file) = (stage(2).await, content(10));
@@ -339,7 +341,7 @@ async fn a_file_of_unknown_length_that_breaks_off_is_not_taken_for_a_whole_one()
     );
 }
 
-/// Simple servers know no ranges, and object stores sign other URLs for everybody.
+/// Simple servers do not support ranges, and object stores sign a different URL for each client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_marked_request_is_for_the_swarm_whatever_the_source_can_do() {
     let stage = stage(3).await;
@@ -376,14 +378,14 @@ async fn a_marked_request_is_for_the_swarm_whatever_the_source_can_do() {
         tasks.insert(told["task"].to_string());
     }
     assert_eq!(tasks.len(), 1, "the signature does not tell files apart");
-    // One request is in vain, since nobody could know.
+    // One request is wasted, because the lack of range support is not known in advance.
     assert!(
         copies(&stage).await <= 1.1,
         "{} copies\n{}",
         copies(&stage).await,
         stage.logs()
     );
-    // Another was asked for, which nobody reads to its end.
+    // The client abandons a second file.
     let agent = stage.agent(0);
     drop(
         wire::get(
@@ -412,7 +414,7 @@ async fn a_marked_request_is_for_the_swarm_whatever_the_source_can_do() {
     );
 }
 
-/// No rule names this file, and each call has another signature in its URL.
+/// No rule matches this file, and each call has a different signature in its URL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn darter_get_has_its_file_from_the_swarm() {
     let (stage, file, folder) = (stage(2).await, content(7), tempfile::tempdir().unwrap());
@@ -441,7 +443,7 @@ async fn darter_get_has_its_file_from_the_swarm() {
     assert!(sent <= 1.02, "{sent} copies\n{}", stage.logs());
 }
 
-/// A file that is larger than what any node has room for goes in parts, of which each node has those that it reads.
+/// The file is split into parts, and each node stores only the parts that it reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_larger_than_the_caches_leaves_its_source_once() {
     const LENGTH: u64 = 1300 * MIB;
@@ -471,7 +473,7 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
             }
         })
         .await;
-    // Across the border of two parts.
+    // The range spans two parts.
     let range = 3 * PART - 4 * MIB..3 * PART + 4 * MIB;
     let wanted = format!("bytes={}-{}", range.start, range.end - 1);
     let downloads = (0..3).map(|at| {
@@ -489,6 +491,6 @@ async fn a_file_larger_than_the_caches_leaves_its_source_once() {
     }
     let sent = stage.sum("darter_registry_received_bytes_total").await as f64
         / (range.end - range.start) as f64;
-    // A piece may leave it twice where readers begin at the same moment.
+    // The source may send a piece twice if readers start at the same moment.
     assert!(sent <= 1.1, "{sent} copies\n{}", stage.logs());
 }

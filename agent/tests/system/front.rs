@@ -1,4 +1,4 @@
-//! What clients see: the registry's own answers, whichever way they ask.
+//! Clients see the registry's own responses, however they connect to the agent.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::wire::{self, Way};
 /// Method, path and headers.
 type Asked<'a> = (Method, &'a str, Vec<(&'static str, &'a str)>);
 
-/// Statuses, headers and bodies are those that the registry itself gives, before the agent has the blob and after.
+/// Compares statuses, headers and bodies with a cold and a warm cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_are_the_registrys() {
     let stage = Stage::start(Plan {
@@ -78,7 +78,7 @@ async fn answers_are_the_registrys() {
             let own = wire::send(&stage.direct(), method.clone(), path, headers).await;
             let agents = wire::send(&stage.through(0), method.clone(), path, headers).await;
             assert_eq!(agents.status, own.status, "{case}");
-            // The agent words its own refusals of ranges.
+            // The agent generates its own 416 responses.
             let refused = own.status == StatusCode::RANGE_NOT_SATISFIABLE;
             for (name, value) in own.headers.iter().filter(|(name, _)| *name != "date") {
                 let described = [
@@ -105,7 +105,7 @@ async fn answers_are_the_registrys() {
             );
         }
     }
-    // What does not ask for the blob's bytes is no pull; what does is one, and the second agent needs no registry.
+    // The requests for the blob's bytes filled the cache, so the second agent needs no registry.
     let before = stage.settled().await.blob_bytes();
     assert!(wire::get(&stage.through(1), &path, &[]).await.whole().await == blob.read(0..end));
     assert_eq!(stage.settled().await.blob_bytes(), before);
@@ -134,7 +134,7 @@ async fn what_no_registry_would_take_is_refused_as_it_would() {
             assert_eq!(document["errors"][0]["code"], "DIGEST_INVALID", "{digest}");
         }
     }
-    // As docker-registry does; the RFC would have the whole.
+    // This matches docker-registry. The RFC would return the whole blob.
     for range in ["bytes=5-4", "bytes=x-", "items=0-1"] {
         let refused = wire::get(&stage.through(0), &path, &[("range", range)]).await;
         assert_eq!(refused.status, StatusCode::RANGE_NOT_SATISFIABLE, "{range}");
@@ -145,7 +145,7 @@ async fn what_no_registry_would_take_is_refused_as_it_would() {
     assert_eq!(stage.registry.stats().blob_bytes(), 0);
 }
 
-/// A second registry, which the agents trust as they do the first and do not hijack. They are a mirror of the first.
+/// Starts a second registry that the agents trust but do not hijack. The agents mirror the first.
 async fn site(stage: &mut Stage) -> (Registry, Image) {
     let image = Image::new("other/app", "latest", &[MIB], 99);
     let tls = stage
@@ -162,7 +162,7 @@ async fn site(stage: &mut Stage) -> (Registry, Image) {
     (site, image)
 }
 
-/// The registry's manual has people make a certificate that is its own CA, and give it to the machine.
+/// The registry's manual recommends a self-signed CA certificate in the system trust store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_that_the_machine_trusts_may_be_the_registrys_own() {
     let mut stage = Stage::start(Plan {
@@ -254,7 +254,7 @@ async fn tunnels_are_blind_and_hijacks_are_not() {
         "the agent's certificate"
     );
 
-    // Who does not trust the agent learns in its log what is missing where.
+    // If a client does not trust the agent, the log names the missing certificate file.
     let (host, tls) = (stage.registry.address(), stage.authority.client().unwrap());
     let stranger = darter_tools::client::Client::direct(host, Some(tls)).through(proxy);
     assert!(
@@ -333,7 +333,7 @@ async fn a_mirror_serves_the_registry_that_is_meant() {
     );
 }
 
-/// CRI-O, podman and others name no registry: the port says which one they mean.
+/// CRI-O, podman and others do not name the registry, so the port selects it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_further_port_is_the_mirror_of_its_registry() {
     let mut stage = Stage::start(Plan {
@@ -390,7 +390,8 @@ async fn each_further_port_is_the_mirror_of_its_registry() {
         wire::get(&ports[0][1], &blob, &[]).await.whole().await == theirs.read(0..theirs.length())
     );
     site.stop().await;
-    // Named by the operator, it need not show that it has the blob: the other agent gives it, and the first port goes on.
+    // A configured registry need not prove that it has the blob, so the other agent serves it. The
+    // first port keeps working.
     assert!(
         wire::get(&ports[1][1], &blob, &[]).await.whole().await == theirs.read(0..theirs.length())
     );
@@ -411,7 +412,7 @@ async fn absolute_form_goes_to_the_swarm() {
     stage.sent_once().await;
 }
 
-/// Row 81: a registry whose certificate nobody vouches for is none.
+/// Row 81.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_with_an_unknown_certificate_is_refused() {
     let mut stage = Stage::start(Plan {
@@ -443,7 +444,7 @@ async fn a_registry_with_an_unknown_certificate_is_refused() {
     );
 }
 
-/// Row 89: v1 stored a layer before it gave the first byte.
+/// Row 89: v1 stored a whole layer before it sent the first byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_byte_comes_long_before_the_last() {
     let registry = at_rate(4 * MIB);
@@ -473,7 +474,7 @@ async fn the_first_byte_comes_long_before_the_last() {
     );
 }
 
-/// Row 60: one transfer per node, however many clients ask.
+/// Row 60.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_clients_are_one_pull() {
     let registry = at_rate(16 * MIB);

@@ -1,6 +1,7 @@
-//! `darter get` and `dfget` as programs: what they print, how they end, and what is left when they are killed (rows 35 to 59).
+//! `darter get` and `dfget` as programs: output, exit codes and resuming after a kill (rows 35 to
+//! 59).
 //!
-//! Each call names the agent to go through, or none: what this machine runs is not theirs.
+//! Each call names its agent or `none`, so that it never uses an agent installed on this machine.
 
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -14,14 +15,14 @@ use tokio::process::Command;
 use crate::stage::{KIB, Plan, Stage, program};
 use crate::wait;
 
-/// A folder with the program in it, called as it is and as `dfget`.
+/// Creates a directory with a `dfget` symlink to the program.
 fn place() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(program(), folder.path().join("dfget")).unwrap();
     folder
 }
 
-/// The program in `folder`, with nothing of this machine's environment.
+/// Builds a command that runs in `folder` with a clean environment.
 fn command(folder: &Path, name: &str, line: &str) -> Command {
     let mut command = Command::new(if name == "dfget" {
         folder.join(name)
@@ -45,7 +46,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// What a source of one version of a file says, to who has its beginning as well.
+/// Responds like a source with one version of a file that supports resuming.
 fn answer(file: &[u8], seen: &Seen) -> Vec<u8> {
     let from = seen.header("range").and_then(|range| {
         range
@@ -88,7 +89,7 @@ async fn one_command_gets_one_file_without_an_agent() {
         text(&done.stdout)
     );
     assert_eq!(text(&done.stderr), "");
-    // Nobody is at an agent's port of its own, and a folder is no file.
+    // An unreachable agent is not an error, but a directory as the output file is.
     let mut closed = Origin::start(|_| Reply::Say(Vec::new())).await;
     closed.stop().await;
     let line = format!(
@@ -114,7 +115,7 @@ async fn one_command_gets_one_file_without_an_agent() {
     );
 }
 
-/// Lines and codes that scripts of v1's users look for.
+/// The scripts of v1's users depend on these lines and exit codes.
 #[tokio::test]
 async fn dfget_prints_and_ends_as_v1_did() {
     let folder = place();
@@ -280,7 +281,7 @@ async fn a_call_ends_when_its_time_is_over() {
     );
 }
 
-/// A command line can be read by each user of the machine.
+/// Every user of the machine can read a command line.
 #[tokio::test]
 async fn secrets_come_from_files_and_variables() {
     let folder = place();
@@ -328,7 +329,7 @@ async fn secrets_come_from_files_and_variables() {
     assert_eq!(origin.seen().len(), 1);
 }
 
-/// Three failed logins lock accounts.
+/// Three failed logins can lock an account.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_password_is_not_tried_again() {
     let folder = place();
@@ -349,7 +350,7 @@ async fn a_wrong_password_is_not_tried_again() {
     };
     let (near, far) = (Origin::start(refusing).await, stage.origin(refusing).await);
     let agent = stage.agent(0).addresses().proxy.to_string();
-    // The agent asks in two ways before it believes a refusal.
+    // The agent tries two kinds of request before it accepts a refusal.
     for (source, agent, asked) in [
         (&far, "none", 1),
         (&far, agent.as_str(), 2),
@@ -373,7 +374,7 @@ async fn a_wrong_password_is_not_tried_again() {
             "{asked_now} times, through {agent}"
         );
     }
-    // Where the agent alone refuses, the source is there for its user.
+    // If only the agent refuses, the command falls back to the source.
     let open = Origin::start(|seen| Reply::Say(answer(b"hello", seen))).await;
     let done = run(
         folder.path(),
@@ -405,7 +406,7 @@ async fn of_a_wrong_file_nothing_is_said_to_stay() {
     );
 }
 
-/// Row 59: killed in the middle, the same command fetches the rest.
+/// Row 59: after a kill, the same command downloads the rest.
 #[tokio::test]
 async fn a_killed_call_is_gone_on_with() {
     let folder = place();
@@ -413,7 +414,7 @@ async fn a_killed_call_is_gone_on_with() {
     let body = file.clone();
     let origin = Origin::start(move |seen| {
         let whole = answer(&body, seen);
-        // Who asks from the beginning gets half, and waits.
+        // A request without a range receives half of the file and then stalls.
         if seen.header("range").is_none() {
             Reply::Hang(whole[..whole.len() - 4_000_000].to_vec())
         } else {

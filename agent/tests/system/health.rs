@@ -1,4 +1,4 @@
-//! The admin port, and how an agent leaves.
+//! The admin port, and graceful shutdown.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -14,13 +14,13 @@ use crate::stage::{MIB, Plan, Stage, admin, command, metric, program, samples, s
 use crate::wait;
 use crate::wire::{self, Way};
 
-/// How soon the others know that an agent has left.
+/// Time limit for the other members to notice that an agent has left.
 const LEFT_WITHIN: Duration = Duration::from_secs(2);
 
-/// How long a probe may take.
+/// Time limit for a probe.
 const PROBED_WITHIN: Duration = Duration::from_secs(1);
 
-/// How long an agent may take to end.
+/// Time limit for an agent to exit.
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -100,7 +100,8 @@ async fn the_admin_port_tells_what_operators_ask() {
     assert!(sent >= got && got >= whole, "sent {sent}, received {got}");
 }
 
-/// Row 117: what v1's users learned from the supernode. A series is there before it counts, so that its rise is seen.
+/// Row 117: the figures that v1's supernode provided. Each series starts at zero, so that its first
+/// increase is visible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cluster_is_seen_from_any_node() {
     let mut stage = Stage::start(Plan {
@@ -127,8 +128,8 @@ async fn the_cluster_is_seen_from_any_node() {
         assert_eq!(samples["darter_peer_received_bytes_total"], 0);
     }
     stage.pull([0, 1]).await;
-    // Two have every blob and were told to say so; the third hears it from both, each of the two from the other.
-    // The manifest is one of them.
+    // Two agents hold and announce every blob. The third counts both holders, and each holder
+    // counts the other. The manifest counts as a blob.
     let blobs = stage.image.blobs().count() as u64 + 1;
     for (at, holders) in [(0, 1), (1, 1), (2, 2)] {
         wait::until("the node knows who has what", async || {
@@ -159,7 +160,7 @@ async fn the_cluster_is_seen_from_any_node() {
         2 * (all + 1),
         "each of the two stored every piece, and the manifest"
     );
-    // Who is gone holds nothing that anybody could get.
+    // A member that has left no longer counts as a holder.
     stage.agent_mut(1).stop().await;
     wait::until("a leaver counts no more", async || {
         counted(&samples(stage.agent(2)).await) == (blobs, blobs)
@@ -167,7 +168,7 @@ async fn the_cluster_is_seen_from_any_node() {
     .await;
 }
 
-/// A kubelet ends an agent that does not answer it.
+/// A kubelet kills an agent that fails its probes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_are_answered_whoever_else_is_there() {
     let stage = Stage::start(Plan {
@@ -177,7 +178,7 @@ async fn probes_are_answered_whoever_else_is_there() {
     })
     .await;
     let port = stage.agent(0).addresses().admin;
-    // More than there are places; half of them ask for megabytes and read nothing.
+    // Open more connections than there are slots. Half of them request megabytes and never read.
     let mut others = Vec::new();
     let many = "GET /page/page.css HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(4000);
     for at in 0..140 {
@@ -207,7 +208,7 @@ async fn who_is_told_to_stop_leaves_first() {
     })
     .await;
     let leaver = 2;
-    // Started here, for its exit code.
+    // Spawn the agent directly to get its exit code.
     stage.agent_mut(leaver).stop().await;
     let mut leaves = command(program());
     leaves
@@ -233,7 +234,6 @@ async fn who_is_told_to_stop_leaves_first() {
     assert_eq!(status.code(), Some(0));
 }
 
-/// An agent that is told to stop while clients read ends all the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_does_not_read_keeps_no_agent() {
     let mut stage = Stage::start(Plan {
@@ -246,7 +246,7 @@ async fn a_client_that_does_not_read_keeps_no_agent() {
     let mut reply = wire::get(&stage.through(0), &path, &[]).await;
     assert!(reply.next().await.is_some_and(|bytes| bytes.is_ok()));
     let told = Instant::now();
-    // Its own deadline is no shorter than this test's.
+    // The deadline of `stop` is no shorter than this test's.
     stage.agent_mut(0).stop().await;
     assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
     assert!(

@@ -1,5 +1,5 @@
-//! A member that has the secret, says that it has a blob, and gives wrong bytes or none: clients get the right ones, and
-//! it is asked by nobody before long (rows 6, 27 and 28).
+//! A member with the secret announces a blob but sends wrong bytes or none. Clients still receive
+//! the right bytes, and peers soon avoid that member (rows 6, 27 and 28).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,13 @@ use crate::stage::{KIB, MIB, Plan, Stage, log, metric};
 use crate::wait;
 use crate::wire;
 
-/// So small that whoever gets the blob asks everybody who has it.
+/// Small enough that a downloader requests pieces from every holder.
 const PIECE_BYTES: u64 = 128 * KIB;
 
-/// Pieces that may leave the registry again because the machine is busy: nothing else makes it necessary.
+/// Pieces that the registry may send twice, only because the machine is busy.
 const AGAIN_MAX: u64 = 2;
 
-/// How long a peer that broke off is left alone at first; doubled each time (`swarm/src/task/neighbour.rs`).
+/// Initial backoff from a peer that broke off, doubled each time (`swarm/src/task/neighbour.rs`).
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,7 +43,7 @@ async fn who_breaks_off_is_asked_seldom_and_by_others_not_at_all() {
     lied_to(Manner::BreaksOff, asked_max).await;
 }
 
-/// Agents of which the first is the home of a blob and has it. A liar says that it has it as well.
+/// A cluster whose first agent is the home and holder of a blob. A liar claims to hold it too.
 struct Scene {
     stage: Stage,
     blob: Blob,
@@ -79,12 +79,12 @@ impl Scene {
         }
     }
 
-    /// How often an agent has asked the liar.
+    /// Returns the number of requests that an agent has sent to the liar.
     fn asked_by(&self, at: usize) -> usize {
         self.liar.asked_by(self.stage.agent(at).addresses().peer)
     }
 
-    /// Whether the home sends those to the liar who have just come.
+    /// Returns whether the home introduces newcomers to the liar.
     async fn is_named(&self) -> bool {
         let task = TaskId::blob(self.blob.digest());
         self.witness
@@ -92,7 +92,7 @@ impl Scene {
             .await
     }
 
-    /// Whoever comes when the home has been told is not sent to the liar, nor introduced to it.
+    /// Asserts that an agent that starts after the complaint is never introduced to the liar.
     async fn spares(&self, late: usize) {
         wait::until("the home sends nobody to the liar", async || {
             !self.is_named().await
@@ -103,8 +103,8 @@ impl Scene {
     }
 }
 
-/// Two agents are sent to a liar, and to an honest holder. How often each of them may ask the liar depends on how long the
-/// pull took.
+/// Has two agents pull from a liar and an honest holder. `asked_max` maps the duration of the pull
+/// to the number of requests that each may send to the liar.
 async fn lied_to(manner: Manner, asked_max: impl Fn(Duration) -> usize) {
     let scene = Scene::start(4, 24 * MIB, manner).await;
     let (stage, victims) = (&scene.stage, [1, 2]);
@@ -131,7 +131,7 @@ async fn lied_to(manner: Manner, asked_max: impl Fn(Duration) -> usize) {
             );
         }
     }
-    // What it did not give came from others.
+    // Other peers supplied the pieces that the liar did not.
     let again = stage.sent(&scene.blob).repeated_bytes();
     assert!(
         again <= AGAIN_MAX * PIECE_BYTES,
@@ -142,8 +142,8 @@ async fn lied_to(manner: Manner, asked_max: impl Fn(Duration) -> usize) {
     scene.spares(3).await;
 }
 
-/// A member can vouch for wrong bytes, and then only the digest of the whole shows it. The client never has them as the
-/// whole blob, the agent fetches all of it from the registry, finds out who it was, and tells.
+/// Only the digest of the whole blob exposes wrong bytes with a valid signature. The agent aborts
+/// the response, refetches the blob from the registry, identifies the culprit and reports it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_vouches_for_wrong_bytes_is_found_out() {
     let scene = Scene::start(3, 12 * MIB, Manner::SignsWrongBytes).await;

@@ -1,5 +1,5 @@
-//! HTTP/2 through an agent: what comes is what comes over HTTP/1.1, many at a time, and neither much slower nor at the cost of
-//! memory. What is refused is in `corpus`.
+//! HTTP/2 through an agent: the same responses as over HTTP/1.1, concurrently, at similar speed and
+//! with bounded memory. `corpus` tests invalid requests.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -28,14 +28,14 @@ use crate::stage::{MIB, Plan, Stage, metric};
 use crate::wait;
 use crate::wire;
 
-/// Requests at a time; an agent takes no more over one connection.
+/// The agent's limit on concurrent streams per connection.
 const STREAMS: u64 = 100;
 
-/// What a slow client may make an agent hold for each of its requests.
+/// Limit on the agent's memory per request of a slow client.
 const SLOW_BYTES_MAX: u64 = MIB;
 
-/// How much longer a blob that the agent has may take over HTTP/2. Frames cost something; a window that is too small would cost
-/// a multiple of this.
+/// The factor by which a cached blob may be slower over HTTP/2. Framing has some cost, but a too
+/// small window would cost many times this.
 const SLOWER_MAX: u32 = 3;
 
 /// An HTTP/2 connection to a hijacked host.
@@ -50,7 +50,7 @@ impl Client {
         Self::over(tunnel(stage, at, to).await, to).await
     }
 
-    /// On a connection to `to` in which HTTP/2 was agreed on.
+    /// Creates a client on a connection to `to` that has negotiated HTTP/2.
     pub(crate) async fn over(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         to: SocketAddr,
@@ -60,7 +60,7 @@ impl Client {
             .await
             .unwrap();
         let driver = AbortOnDropHandle::new(tokio::spawn(async move {
-            // Whoever waits for an answer gets the same error.
+            // Pending requests see the same error.
             let _ = connection.await;
         }));
         Self {
@@ -94,7 +94,7 @@ impl Client {
     }
 }
 
-/// A tunnel in which HTTP/2 was agreed on.
+/// Opens a tunnel and negotiates HTTP/2 in it.
 async fn tunnel(stage: &Stage, at: usize, to: SocketAddr) -> TlsStream<TcpStream> {
     let (status, stream) = wire::tunnel(stage.agent(at).addresses().proxy, &to.to_string()).await;
     assert_eq!(status, 200);
@@ -173,7 +173,7 @@ async fn everything_comes_as_over_http1_a_hundred_at_a_time() {
         assert_eq!(head.status, StatusCode::PARTIAL_CONTENT);
         assert!(bytes == blob.read(range));
     }
-    // The other agent has it from this one.
+    // The second agent fetches the blob from the first.
     let before = stage.settled().await.blob_bytes();
     let other = Client::connect(&stage, 1, stage.registry.address()).await;
     let (head, bytes) = other.whole(other.request(&Method::GET, &path)).await;
@@ -215,7 +215,7 @@ async fn uploads_arrive_as_they_were_sent() {
     }
 }
 
-/// The quickest of three times.
+/// Returns the best time of three runs.
 async fn quickest(mut get: impl AsyncFnMut() -> Bytes, length: u64) -> Duration {
     let mut best = Duration::MAX;
     for _ in 0..3 {
@@ -254,7 +254,7 @@ async fn a_blob_that_is_here_comes_about_as_fast_as_over_http1() {
     );
 }
 
-/// A hundred requests for a large blob, with windows as wide as there are, of which no byte is read.
+/// Sends a hundred requests for a large blob with maximal windows, and reads nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_reads_nothing_is_sent_little() {
     let stage = Stage::start(Plan {
@@ -293,7 +293,7 @@ async fn a_client_that_reads_nothing_is_sent_little() {
         sent >> 10
     );
     assert!(sent <= STREAMS * SLOW_BYTES_MAX, "{sent} bytes");
-    // Others are served meanwhile.
+    // Other clients are still served.
     stage.get(0, &blob).await;
     drop(silent);
 }

@@ -1,4 +1,4 @@
-//! A hub of models behind `/hf`, as clients of Hugging Face's ask it.
+//! A model hub behind `/hf`, as Hugging Face clients use it.
 
 use bytes::Bytes;
 use darter_testing::{Origin, Reply, Seen, digest, reply, said, serve};
@@ -14,7 +14,7 @@ const FILE_BYTES: u64 = 8 * MIB;
 const COMMIT: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 const TOKEN: (&str, &str) = ("authorization", "Bearer good");
 
-/// A hub with one gated repository, and its storage at another host.
+/// A hub with one gated repository and a separate storage server.
 struct Hub {
     stage: Stage,
     hub: Origin,
@@ -35,7 +35,7 @@ impl Hub {
         let mut stage = Stage::start(plan).await;
         let weights = Bytes::copy_from_slice(&Blob::layer(1, FILE_BYTES).read(0..FILE_BYTES));
         let held = weights.clone();
-        // Storage has a validator of its own, and names no digest.
+        // The storage server has its own validator and sends no digest.
         let storage = stage
             .origin(move |seen| serve(seen, &held, &[("etag", "\"of the storage\"")]))
             .await;
@@ -57,7 +57,7 @@ impl Hub {
     }
 }
 
-/// What the hub says, as the public one does.
+/// Responds like the public hub.
 fn answer(seen: &Seen, sha256: &str, storage: &str) -> Reply {
     let path = seen.path.as_str();
     if path.contains("/resolve/") && seen.header(TOKEN.0) != Some(TOKEN.1) {
@@ -137,7 +137,7 @@ async fn a_gated_file_leaves_the_hub_once_and_reaches_whom_it_lets_in() {
         "storage saw the token"
     );
 
-    // A part, and whoever the hub refuses: in its own words, without a byte.
+    // Ranges work. An unauthorized client receives the hub's own error and no file data.
     let part = wire::get(&stage.mirror(1), path, &[TOKEN, ("range", "bytes=5-9")]).await;
     assert_eq!(
         (part.status, part.whole().await),
@@ -152,7 +152,7 @@ async fn a_gated_file_leaves_the_hub_once_and_reaches_whom_it_lets_in() {
         assert_eq!(refused.whole().await, "restricted");
     }
 
-    // Whom the hub has let in keeps the file while it is down.
+    // An authorized client keeps access while the hub is down.
     hub.stop().await;
     for (who, status) in [
         (TOKEN.1, StatusCode::OK),

@@ -1,4 +1,5 @@
-//! Images that the registry no longer gives, images that nodes keep, and the agent's own login. The lab has those with containerd.
+//! Images that the registry no longer serves, images that nodes keep, and the agent's own login.
+//! The lab has the tests that need containerd.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use serde_json::{Value, json};
 use crate::stage::{MIB, Plan, Stage, ask, private, published, run};
 use crate::{wait, wire};
 
-/// A registry with the stage's image in every repository. It answers everything with `status`, unless that is 200.
+/// Starts a registry with the stage's image in every repository. If `status` is not 200, every
+/// request fails with it.
 async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> Origin {
     let image = stage.image.clone();
     let digest = image.manifest_digest().to_string();

@@ -1,4 +1,5 @@
-//! A node of Wikimedia's after `darter config import`: Dragonfly v1's file decides what goes through the swarm.
+//! A Wikimedia node after `darter config import`: the Dragonfly v1 file selects the swarm's
+//! traffic.
 
 use std::fs;
 use std::process::Command;
@@ -21,7 +22,7 @@ use crate::input::write;
 use crate::stage::{MIB, Plan, Stage, metric, program};
 use crate::wire;
 
-/// GET as docker does it there: TLS to the proxy, CONNECT, TLS to the registry.
+/// Sends a GET as docker does on such a node: TLS to the proxy, CONNECT, TLS to the registry.
 async fn get(
     stage: &Stage,
     at: usize,
@@ -55,7 +56,7 @@ async fn get(
     (head.status, bytes)
 }
 
-/// Rows 82 and 86, and a file whose supernodes are gone.
+/// Rows 82 and 86. The supernodes in the file no longer exist.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_images_go_through_the_swarm_and_nothing_else_does() {
     let mut stage = Stage::start(Plan {
@@ -144,7 +145,7 @@ supernodes: ["dragonfly1001.eqiad.wmnet"]
             assert!(!imported[section].is_null(), "{imported}");
             config[section] = imported[section].clone();
         }
-        // Ports and addresses are the test's.
+        // Keep the test's own ports and addresses.
         config["proxy"]["tls"] = imported["proxy"]["tls"].clone();
         assert_eq!(config["proxy"]["tls"], json!({"cert": cert, "key": key}));
     };

@@ -1,4 +1,5 @@
-//! What bad input gets: every problem at once, with its place, exit code 2, and nothing started.
+//! Invalid configuration: the agent reports every problem with its position, exits with code 2 and
+//! starts nothing.
 
 use std::net::{IpAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,14 +13,14 @@ use tempfile::TempDir;
 
 use crate::stage::{command, program};
 
-/// Refusing takes milliseconds; an agent that starts instead never ends by itself.
+/// A rejection takes milliseconds, but an agent that starts by mistake never exits.
 const REFUSAL_MAX: Duration = Duration::from_secs(20);
 
-/// Lines of a configuration that is good, in their order.
+/// The lines of a valid configuration.
 struct Setting {
     directory: TempDir,
-    /// An address that nothing else of this machine uses: on that of everybody's clients a port that was free a moment ago is
-    /// taken by the next connection.
+    /// A private address. On the shared loopback address, any new connection could take a port that
+    /// was just found free.
     subnet: Subnet,
     lines: Vec<String>,
     ports: [u16; 4],
@@ -60,7 +61,7 @@ impl Setting {
         }
     }
 
-    /// Replaces the line that starts with the same key, or adds one. Returns its number, from 1.
+    /// Replaces the line with the same key, or appends one. Returns its 1-based number.
     fn put(&mut self, line: &str) -> usize {
         let key = line.split(':').next().unwrap();
         let same = self
@@ -80,7 +81,7 @@ impl Setting {
         self.directory.path().join(name)
     }
 
-    /// Runs the agent, which must end by itself, and looks for what it left behind.
+    /// Runs the agent, expects it to exit, and checks that it created no cache.
     async fn refused(&self, environment: &[(&str, &str)]) -> Refused {
         let config = self.file("darter.yaml");
         write(&config, &(self.lines.join("\n") + "\n"), 0o644);
@@ -110,8 +111,8 @@ impl Setting {
         }
     }
 
-    /// The addresses that nothing else holds can be bound, so nobody listens there. Waited for, since whatever another test
-    /// starts meanwhile has this process's sockets too until it runs its own program.
+    /// Waits until all ports can be bound. A process forked by another test shares this process's
+    /// sockets until it execs.
     async fn all_free(&self) {
         let host = self.subnet.registry();
         for port in self.ports {
@@ -287,7 +288,7 @@ async fn a_log_filter_that_is_none_starts_no_agent() {
     );
 }
 
-/// So that the tests above mean something: without a mistake the agent does start.
+/// The control for the tests above.
 #[tokio::test]
 async fn the_good_configuration_is_good() {
     let setting = Setting::new();

@@ -1,4 +1,4 @@
-//! A node that reaches nobody although gossip still believes in the others.
+//! A node that cannot reach any member, although gossip still lists them.
 
 use futures_util::future::join_all;
 use rustix::process::Signal;
@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use crate::stage::{MIB, Plan, Stage, WHOLE, holders, log, metric, samples, signal};
 use crate::wait;
 
-/// Frozen agents look like a node's own broken link to it: connections open, and nothing comes (row 29).
+/// Row 29. Frozen peers look like a broken local link: connections open, but no data arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_reaches_nobody_asks_the_registry_alone() {
     let layers = vec![2 * MIB; 12];
@@ -20,7 +20,7 @@ async fn a_node_that_reaches_nobody_asks_the_registry_alone() {
     others
         .iter()
         .for_each(|at| signal(stage.agent(*at).process_id(), Signal::STOP));
-    // Each pull asks the home of its blob, and then others.
+    // Each pull tries the blob's home, then other members.
     let isolated = async || metric(stage.agent(node), "darter_isolations_total").await > 0;
     let mut blobs = stage.image.layers().iter();
     for blob in blobs.by_ref() {
@@ -40,7 +40,7 @@ async fn a_node_that_reaches_nobody_asks_the_registry_alone() {
             .any(|line| line.contains("isolated: no member answers") && line.contains(&port)),
         "{told}"
     );
-    // From now on nobody is waited for.
+    // From now on the node does not wait for peers.
     let fallbacks = async |reason: &str| {
         let series = format!("darter_fallbacks_total{{reason=\"{reason}\"}}");
         samples(stage.agent(node))
@@ -56,18 +56,18 @@ async fn a_node_that_reaches_nobody_asks_the_registry_alone() {
         stage.get(node, blob).await;
     }
     assert_eq!(fallbacks("HomeSilent").await, before);
-    // The pull that found it out may have gone on alone as well.
+    // The pull that detected the isolation may have fallen back too.
     assert!(fallbacks("Isolated").await >= rest.len() as u64);
     others
         .iter()
         .for_each(|at| signal(stage.agent(*at).process_id(), Signal::CONT));
     stage.ready().await;
-    // It tries again by itself.
+    // The node retries on its own.
     wait::until("a member answers", async || {
         log(stage.agent(node)).contains("no longer isolated")
     })
     .await;
-    // The homes hear what it has fetched meanwhile, so nobody fetches it a second time.
+    // The node announces its new blobs to their homes, so no peer fetches them again.
     let holder = stage.agent(node).addresses().peer;
     wait::until("others hear what it has", async || {
         let known = join_all(

@@ -1,4 +1,5 @@
-//! Agents that die without a word: whoever is left finishes, and the registry is not asked again for what is there.
+//! Agents that are killed mid-pull. The survivors finish without refetching pieces that the swarm
+//! still has.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use tokio::time::timeout;
 use crate::stage::{MIB, Plan, Stage, at_rate, metric, pieces, signal};
 use crate::wait;
 
-/// Longer than a pull takes during which homes, leases and neighbours are lost.
+/// Time limit for a pull that loses homes, leases and neighbours.
 const PULL_MAX: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,11 +46,11 @@ async fn everybody_finishes_when_the_agent_that_serves_is_killed() {
     );
 }
 
-/// Pieces that may leave the registry again because of one dead fetcher: two that it had and nobody else, the one
-/// under way, and one that its death caught between two peers.
+/// Pieces that the registry may resend for one dead fetcher: two that only it had, one in progress
+/// and one in transit to a peer.
 const LOST_PIECES_MAX: usize = 4;
 
-/// Large, so that what sockets hold is small beside it; set rather than chosen by the agents, as this counts by it.
+/// Large enough to dwarf socket buffers. It is set explicitly because the test counts pieces.
 const PIECE_BYTES: u64 = MIB;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -63,7 +64,7 @@ async fn a_dead_fetchers_lease_goes_to_another() {
         ..Plan::default()
     };
     let mut stage = Stage::start(plan).await;
-    // Losing a home as well is another matter: here it lives.
+    // Keep the home alive. Its loss has a separate test.
     stage.make_home(0).await;
     let blob = stage.image.layers()[0].clone();
     let kill = async {
@@ -78,7 +79,7 @@ async fn a_dead_fetchers_lease_goes_to_another() {
             None
         })
         .await;
-        // It gave away what it had fetched before it had the whole (rows 12 and 69).
+        // The fetcher serves pieces before it has the whole blob (rows 12 and 69).
         wait::until("a fetcher serves what it has", async || {
             metric(stage.agent(victim), "darter_peer_sent_bytes_total").await > 0
         })
@@ -123,7 +124,6 @@ async fn a_dead_fetchers_lease_goes_to_another() {
     );
 }
 
-/// Whoever was the home of a task: the others finish without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everybody_finishes_when_the_home_is_killed() {
     let plan = Plan {
@@ -147,7 +147,7 @@ async fn everybody_finishes_when_the_home_is_killed() {
     );
 }
 
-/// Pulls through several agents at once, each of which must succeed at the first attempt.
+/// Pulls through several agents at once. Each must succeed on the first attempt.
 async fn pull(stage: &Stage, agents: [usize; 3]) {
     timeout(PULL_MAX, stage.pull(agents))
         .await

@@ -9,7 +9,7 @@ use crate::stage::{MIB, Plan, Stage, metric};
 const LAYER: u64 = 16 * MIB;
 const RATE: u64 = 4 * MIB;
 
-/// Pieces that may be in flight beyond a limit.
+/// Allowance for pieces that are in transit beyond the limit.
 const IN_FLIGHT: u64 = 2 * MIB;
 
 fn most(took: Duration) -> f64 {

@@ -1,4 +1,4 @@
-//! Turns at one peer are asked for one after the other on one stream.
+//! Consecutive turns from one peer share a stream.
 
 use darter_swarm::tuning::Tuning;
 use darter_swarm::upload::AHEAD;
@@ -13,7 +13,7 @@ use crate::wait;
 
 const PIECE_BYTES: u64 = MIB;
 
-/// An agent that has a blob, and a member that takes it.
+/// An agent that holds a blob, and a member that downloads it.
 struct Given {
     _stage: Stage,
     member: Member,
@@ -42,14 +42,14 @@ impl Given {
         }
     }
 
-    /// A stream on which a turn was asked for.
+    /// Opens a stream and requests a turn on it.
     async fn line(&self) -> Stream {
         self.member
             .line(self.giver, TaskId::blob(self.blob.digest()))
             .await
     }
 
-    /// Whether a piece is given on a turn.
+    /// Returns whether the agent serves a piece for this ticket.
     async fn take(&self, piece: u32, ticket: u64) -> bool {
         match self
             .member
@@ -73,7 +73,7 @@ async fn turns_follow_each_other_on_one_stream() {
     let given = Given::start().await;
     let mut line = given.line().await;
     let first = ticket(&mut line).await.unwrap();
-    // The next is asked for before the piece is: what was offered first is good still.
+    // Requesting the next turn before the piece keeps the first turn valid.
     line.send(&LineFrame::Again { holds: 0 }).await.unwrap();
     let second = ticket(&mut line).await.unwrap();
     assert!(given.take(0, first).await && given.take(1, second).await);
@@ -87,7 +87,7 @@ async fn turns_follow_each_other_on_one_stream() {
     assert!(!given.take(2, third).await, "it was left to others");
     assert!(given.take(2, fourth).await);
 
-    // A line on which nothing is said for a while is ended by the agent, and one that its asker ends leaves nothing behind.
+    // The agent closes an idle stream. A stream that the requester closes releases its turn.
     assert_eq!(hear::<TurnReply>(&mut line).await, None);
     let mut other = given.line().await;
     let left = ticket(&mut other).await.unwrap();
@@ -104,7 +104,7 @@ async fn who_is_refused_another_turn_keeps_the_one_before() {
         let offered = ticket(&mut line).await.unwrap();
         lines.push((line, offered));
     }
-    // All turns are offered, so that it waits, and nobody waits twice.
+    // All turns are taken, so this request is queued. A member cannot be queued twice.
     let mut waits = given.line().await;
     assert_eq!(hear(&mut waits).await, Some(TurnReply::Queued));
     let (line, offered) = &mut lines[0];

@@ -1,4 +1,4 @@
-//! What an agent says in its log, and to whom.
+//! The content and destination of the agent's log.
 
 use std::os::unix::fs::MetadataExt as _;
 
@@ -64,7 +64,8 @@ async fn the_log_goes_to_a_file_where_one_is_named() {
     );
 }
 
-/// Row 112: `grep 'downloading piece'` shows whether the swarm was used. One more line says it of the whole blob.
+/// Row 112: `grep 'downloading piece'` shows whether the swarm was used. One more line summarises
+/// the whole blob.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_piece_is_logged_with_its_source() {
     let overrides = json!({"log": "info,darter_exchange::pull=debug"});

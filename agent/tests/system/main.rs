@@ -1,13 +1,12 @@
-//! The agent as a whole: real `darter agent` processes on loopback addresses, a registry that counts what it sends, and
-//! clients that check every byte.
+//! System tests: real `darter agent` processes on loopback addresses, a registry that counts what
+//! it sends, and clients that verify every byte.
 //!
-//! One binary for all themes, since linking is what takes long. The clusters of different tests have nothing in common,
-//! but they share the machine: [`stage`] lets one test at a time have a cluster, so that what one does with the
-//! processors is not what another measures. Nothing here sleeps: [`wait`] asks for a condition until a deadline.
-//! [`wire`] sends one request and shows all of the answer, [`origin`] is a server whose every byte a test decides on, and
-//! [`member`] a member of the cluster that is no agent.
+//! All tests share one binary, because linking is slow. [`stage`] runs one cluster at a time, so
+//! that one test's CPU load does not skew another's measurements. Tests never sleep: [`wait`] polls
+//! a condition until a deadline. [`wire`] sends one request and exposes the whole response,
+//! [`origin`] is a scripted server, and [`member`] is a scripted cluster member.
 //!
-//! Not here: real container runtimes and network namespaces, which need root.
+//! Real container runtimes and network namespaces need root, so they are tested in the lab.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 

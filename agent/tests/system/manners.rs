@@ -1,5 +1,5 @@
-//! Registries with manners of their own: caches that do not have a blob yet, tokens that end before it is here; and clients that
-//! want a few bytes of it.
+//! Registry quirks, such as cold pull-through caches and tokens that expire mid-pull, and clients
+//! that read small ranges.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use crate::stage::{KIB, MIB, Plan, Stage, at_rate, puller};
 use crate::wire::{self, Way};
 
-/// What of a response that its reader drops may be in buffers already.
+/// Bytes of a dropped response that may already be in buffers.
 const DROPPED_BYTES_MAX: u64 = 8 * MIB;
 
-/// Distribution's and Harbor's caches answer any range with the whole while they do not have the blob.
+/// On a cache miss, Distribution and Harbor respond to any range with the whole blob.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cold_cache_sends_a_layer_once_whatever_the_number_of_nodes() {
     let registry = registry::Options {
@@ -47,7 +47,7 @@ async fn a_cold_cache_sends_a_layer_once_whatever_the_number_of_nodes() {
     );
 }
 
-/// Nexus says nothing before it has the whole layer, and would fetch it for each who asks.
+/// Nexus responds only once it has the whole layer, and would fetch it again for each request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_that_is_slow_to_answer_is_asked_once() {
     let blob_delay = Duration::from_secs(12);
@@ -73,7 +73,7 @@ async fn a_registry_that_is_slow_to_answer_is_asked_once() {
     );
 }
 
-/// The tokens of all nodes end while the layer is on its way: directly each response would come to its end.
+/// A direct download would complete, because a token is only checked at the start of a response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layer_is_not_cut_when_the_tokens_of_all_nodes_end() {
     let (credentials, token_life) = (Some(puller("right")), Some(Duration::from_secs(3)));
@@ -116,7 +116,7 @@ async fn a_layer_is_not_cut_when_the_tokens_of_all_nodes_end() {
     }
 }
 
-/// Snapshotters that mount a layer before it is here ask for its first bytes, and for files as they are opened.
+/// Lazy snapshotters read a layer's first bytes, then single files as they are opened.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_of_two_bytes_costs_one_piece() {
     let piece = 256 * KIB;
@@ -144,7 +144,7 @@ async fn a_read_of_two_bytes_costs_one_piece() {
             stage.logs()
         );
     }
-    // Who wants the whole gets it, and what is here is not fetched again.
+    // A full pull does not refetch the cached pieces.
     stage.pull_all().await;
     stage.settled().await;
     assert!(
@@ -154,7 +154,8 @@ async fn a_read_of_two_bytes_costs_one_piece() {
     );
 }
 
-/// containerd 2 reads a layer in chunks, each by a request for all that follows, which it leaves when it has enough.
+/// containerd 2 reads a layer in chunks. It requests an open-ended range for each and disconnects
+/// at the chunk's end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_layer_that_is_read_in_open_ranges_at_once_is_fetched_once() {
     const CHUNK: u64 = 4 * MIB;
@@ -215,7 +216,7 @@ async fn a_layer_that_is_read_in_open_ranges_at_once_is_fetched_once() {
     );
 }
 
-/// A registry with a certificate and storage without one is what many a small site has.
+/// Many small sites have a registry with TLS and storage without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_that_are_kept_elsewhere_come_from_there() {
     let image = Image::new("demo/app", "latest", &[8 * MIB], 1);
@@ -226,7 +227,7 @@ async fn blobs_that_are_kept_elsewhere_come_from_there() {
         storage: Some(format!("http://{}", storage.address())),
         ..registry::Options::default()
     };
-    // Agents connect to loopback only where it is named.
+    // Agents connect to a loopback address only if the configuration names it.
     for is_reached in [true, false] {
         let overrides = if is_reached {
             json!({"registries": {"127.0.0.1": {}}})

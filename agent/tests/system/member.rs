@@ -1,5 +1,5 @@
-//! A member of the cluster that is no agent: a test holds the secret and speaks for it, so that it can say and do what no
-//! agent would. It has no cache and no proxy.
+//! A scripted cluster member. The test holds the secret, so the member can do things that no agent
+//! would. It has no cache and no proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -32,10 +32,10 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::stage::{MIB, Stage, metric};
 use crate::wait;
 
-/// The cluster of the stage's agents.
+/// The cluster ID of the stage's agents.
 const CLUSTER: &str = "demo";
 
-/// The keys of the stage's cluster.
+/// Returns the keys of the stage's cluster.
 pub(crate) fn keys(stage: &Stage) -> ClusterKeys {
     let secret = std::fs::read_to_string(stage.cluster.directory().join("secret")).unwrap();
     let secret = base64::engine::general_purpose::STANDARD
@@ -44,7 +44,7 @@ pub(crate) fn keys(stage: &Stage) -> ClusterKeys {
     ClusterKeys::new(CLUSTER, &[secret]).unwrap()
 }
 
-/// A member, with the parts that an agent has for it.
+/// A member, built from the same components as an agent.
 pub(crate) struct Member {
     pub(crate) id: NodeId,
     pub(crate) transport: Transport,
@@ -52,7 +52,7 @@ pub(crate) struct Member {
     pub(crate) key: Arc<NodeKey>,
     pub(crate) gossip: Arc<Gossip>,
     pub(crate) home: HomeHandle,
-    /// Empty: what it gives does not come from there.
+    /// Stays empty. The member serves pieces from elsewhere.
     pub(crate) store: Arc<Store>,
     pub(crate) metrics: Arc<Metrics>,
     tracker: GossipTracker,
@@ -62,7 +62,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Begins to look for other members at `seeds`.
+    /// Starts a member that looks for others at `seeds`.
     pub(crate) fn start(
         keys: ClusterKeys,
         host: IpAddr,
@@ -121,7 +121,7 @@ impl Member {
         }
     }
 
-    /// Joins the stage's agents; `others` more members than the agents are there already.
+    /// Joins the stage's cluster, which already has `others` members besides the agents.
     pub(crate) async fn join(stage: &Stage, others: u64) -> Self {
         let running = stage
             .agents()
@@ -131,7 +131,7 @@ impl Member {
             .clone()
             .map(|agent| agent.addresses().gossip)
             .collect();
-        // Over QUIC agents are known by the port that they come from.
+        // Over QUIC, an agent's source port identifies it.
         let member = Self::start(keys(stage), stage.subnet.registry(), Mode::Quic, seeds);
         let count = running.clone().count() as u64 + others + 1;
         for agent in running {
@@ -144,7 +144,7 @@ impl Member {
         member
     }
 
-    /// Waits until it knows so many others.
+    /// Waits until this member knows `others` other members.
     pub(crate) async fn meets(&self, others: u64) {
         let mut roster = self.gossip.roster();
         let met = roster.wait_for(|roster| roster.members.len() as u64 == others);
@@ -156,13 +156,13 @@ impl Member {
         );
     }
 
-    /// Another hand on the same homes.
+    /// Returns another tracker for the same homes.
     pub(crate) fn tracker(&self) -> GossipTracker {
         let peers = Some((self.transport.clone(), self.gossip.roster()));
         GossipTracker::new(self.id, self.home.clone(), peers, self.metrics.clone())
     }
 
-    /// Has `answer` deal with each stream that somebody opens, for as long as the handle is held.
+    /// Runs `answer` on each incoming stream until the handle is dropped.
     pub(crate) fn serve<F: Future<Output = Result<(), NetError>> + Send + 'static>(
         self: &Arc<Self>,
         answer: impl Fn(Arc<Self>, Incoming) -> F + Send + 'static,
@@ -171,13 +171,13 @@ impl Member {
         AbortOnDropHandle::new(tokio::spawn(async move {
             let mut streams = JoinSet::new();
             while let Some(incoming) = member.transport.accept().await {
-                // A peer that goes away in the middle is none of a test's business.
+                // Tests ignore errors from peers that disconnect.
                 streams.spawn(answer(member.clone(), incoming));
             }
         }))
     }
 
-    /// The member that answers peers at an address.
+    /// Returns the member with this peer address.
     pub(crate) fn at(&self, addr: SocketAddr) -> Peer {
         let roster = self.gossip.roster();
         let roster = roster.borrow();
@@ -190,7 +190,7 @@ impl Member {
         Peer { id, addr }
     }
 
-    /// Waits until gossip has told that a member has left.
+    /// Waits until gossip reports that a member has left.
     pub(crate) async fn sees_leave(&self, id: NodeId) {
         let mut roster = self.gossip.roster();
         roster
@@ -199,12 +199,12 @@ impl Member {
             .unwrap();
     }
 
-    /// Whether it is the home of a tag.
+    /// Returns whether this member is the home of a tag.
     pub(crate) fn is_home(&self, tag: TagId) -> bool {
         self.tracker.homes(&tag.task()).first() == Some(&self.id)
     }
 
-    /// Tells the home of a task that it is here: all of it, or nothing.
+    /// Registers with the task's home, holding either all pieces or none.
     pub(crate) async fn register(&self, task: TaskId, geometry: Geometry, whole: bool) {
         let have = whole.then(|| Bitmap::full(geometry.pieces()));
         let home = self.tracker.homes(&task)[0];
@@ -214,7 +214,7 @@ impl Member {
             .unwrap();
     }
 
-    /// Asks the home for a lease or sources of all pieces.
+    /// Requests a lease or sources for all pieces from the home.
     pub(crate) async fn pull_piece(&self, task: TaskId, geometry: Geometry) -> PullPieceResponse {
         let lacking = vec![PieceRange {
             first: PieceIndex(0),
@@ -234,7 +234,7 @@ impl Member {
             .unwrap()
     }
 
-    /// Whether the home sends somebody who wants all of a blob, and has just come, to `node`.
+    /// Returns whether the home names `node` as a source to a new downloader of the whole blob.
     pub(crate) async fn is_sent_to(&self, node: NodeId, task: TaskId, geometry: Geometry) -> bool {
         self.register(task, geometry, false).await;
         let named = match self.pull_piece(task, geometry).await {
@@ -248,19 +248,19 @@ impl Member {
         named
     }
 
-    /// Answers a call as the home that it may be.
+    /// Handles a call as a home.
     pub(crate) async fn answer(&self, peer: NodeId, call: Call) -> Reply {
         self.home.call(peer, call).await
     }
 
-    /// Asks a peer for a turn at a task: a stream on which more can be asked for.
+    /// Requests a turn from a peer and returns the stream, which can request more turns.
     pub(crate) async fn line(&self, peer: Peer, task: TaskId) -> Stream {
         let mut line = self.transport.open(peer).await.unwrap();
         line.send(&Open::Ask { task, holds: 0 }).await.unwrap();
         line
     }
 
-    /// Asks for a piece on a turn. The bytes follow the reply.
+    /// Requests a piece with a turn's ticket. The bytes follow the reply.
     pub(crate) async fn piece(
         &self,
         peer: Peer,
@@ -280,7 +280,7 @@ impl Member {
         (hear(&mut stream).await.unwrap(), stream)
     }
 
-    /// Takes a piece as an agent would, one frame after the other; what is wrong with the frames fails the test.
+    /// Downloads a piece as an agent would. Panics on an unexpected frame.
     pub(crate) async fn take(
         &self,
         from: SocketAddr,
@@ -288,7 +288,7 @@ impl Member {
         piece: u32,
     ) -> Option<(PieceProof, Bytes)> {
         let peer = self.at(from);
-        // The turn ends with its line.
+        // The turn ends when its stream closes.
         let mut line = self.line(peer, task).await;
         let ticket = ticket(&mut line).await?;
         match self.piece(peer, task, piece, ticket).await {
@@ -300,7 +300,7 @@ impl Member {
         }
     }
 
-    /// Leaves.
+    /// Leaves the cluster.
     pub(crate) async fn leave(self) {
         self.gossip.leave().await;
         self.transport.close().await;
@@ -308,7 +308,7 @@ impl Member {
     }
 }
 
-/// What the other side says next; `None` where it has ended the stream.
+/// Receives the next frame, or `None` at the end of the stream.
 pub(crate) async fn hear<T: DeserializeOwned>(stream: &mut Stream) -> Option<T> {
     tokio::time::timeout(wait::PATIENCE, stream.receive())
         .await
@@ -316,7 +316,7 @@ pub(crate) async fn hear<T: DeserializeOwned>(stream: &mut Stream) -> Option<T> 
         .unwrap()
 }
 
-/// The next turn on a line; `None` where the task is not held.
+/// Returns the next turn's ticket, or `None` if the peer does not hold the task.
 pub(crate) async fn ticket(line: &mut Stream) -> Option<u64> {
     loop {
         match hear(line).await {
@@ -328,29 +328,29 @@ pub(crate) async fn ticket(line: &mut Stream) -> Option<u64> {
     }
 }
 
-/// What a member does that should give pieces.
+/// How a member misbehaves when it serves a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Manner {
-    /// Sends other bytes than it vouches for.
+    /// Sends bytes that do not match its proof.
     WrongBytes,
-    /// Breaks off in the middle of each piece.
+    /// Disconnects in the middle of each piece.
     BreaksOff,
-    /// Vouches for wrong bytes, as only a member can.
+    /// Signs wrong bytes, which only a member can do.
     SignsWrongBytes,
 }
 
-/// A member that says that it has all of one blob.
+/// A member that claims to hold a whole blob.
 pub(crate) struct Liar {
     pub(crate) member: Arc<Member>,
     manner: Manner,
     blob: Blob,
     geometry: Geometry,
-    /// Who asked for which pieces.
+    /// The pieces that each peer has requested.
     asked: Mutex<BTreeMap<SocketAddr, Vec<PieceIndex>>>,
 }
 
 impl Liar {
-    /// Serves peers for as long as the handle is held.
+    /// Serves peers until the handle is dropped.
     pub(crate) fn start(
         member: Member,
         manner: Manner,
@@ -373,7 +373,7 @@ impl Liar {
         (liar, serves)
     }
 
-    /// How many pieces an agent has asked for.
+    /// Returns the number of pieces that an agent has requested.
     pub(crate) fn asked_by(&self, peer: SocketAddr) -> usize {
         self.asked.lock().unwrap().get(&peer).map_or(0, Vec::len)
     }
@@ -385,7 +385,7 @@ impl Liar {
             mut stream,
         } = incoming;
         match stream.receive::<Open>().await? {
-            // As a member of an earlier version does.
+            // Ignore these, as an older version does.
             None | Some(Open::Command(_) | Open::Introduce) => {}
             Some(Open::Call(call)) => {
                 stream
@@ -409,7 +409,7 @@ impl Liar {
                 {}
             }
             Some(Open::Ask { .. }) => {
-                // It is everybody's turn at once.
+                // Grant every turn immediately.
                 stream
                     .send(&TurnReply::Turn {
                         ticket: 0,

@@ -1,4 +1,4 @@
-//! The registry is down, and clients come that send their credentials only after they were asked for them.
+//! Registry outages, including clients that send credentials only after a challenge.
 
 use bytes::Bytes;
 use darter_tools::client::MANIFEST_TYPE;
@@ -9,7 +9,8 @@ use crate::stage::{MIB, Plan, Stage, private, puller};
 use crate::wait;
 use crate::wire::{self, Way};
 
-/// Nothing is configured for it. One node has an image, whether by its tag or as containerd gets it; the others have never seen it.
+/// One node has pulled the image, by tag or by digest as containerd does. The others have never
+/// seen it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_default_settings_an_open_image_is_had_by_its_tag_from_the_others() {
     for by_digest in [false, true] {
@@ -40,14 +41,14 @@ async fn with_default_settings_an_open_image_is_had_by_its_tag_from_the_others()
         assert!(
             wire::get(&ways[0], &blob, &[]).await.whole().await == layer.read(0..layer.length())
         );
-        // Homes are told while the client goes on.
+        // The agent updates the homes in the background.
         wait::until("the image is known", async || {
             stage.settled().await.manifests > 0
         })
         .await;
         stage.registry.stop().await;
         for at in [1, 2] {
-            // A client that brings a password could come without it.
+            // A client with a password is served too, since it could have omitted the password.
             let with = [("authorization", "Basic eDp5")];
             let with = &with[..at - 1];
             for path in [&tag, &exact] {
@@ -71,7 +72,7 @@ async fn with_default_settings_an_open_image_is_had_by_its_tag_from_the_others()
     }
 }
 
-/// Asks as container runtimes do: without credentials, and again with them once a challenge has come.
+/// Sends a request as container runtimes do: without credentials, then with them after a challenge.
 async fn get(way: &Way, path: &str, credentials: &str) -> (String, StatusCode, Bytes) {
     let asked = wire::get(way, path, &[]).await;
     assert_eq!(asked.status, StatusCode::UNAUTHORIZED, "{path}");
@@ -116,7 +117,7 @@ async fn who_was_let_in_before_is_asked_and_served() {
     stage.registry.stop().await;
     let mut after = Vec::new();
     for way in &ways {
-        // Some clients ask for nothing else before this is answered.
+        // Some clients send nothing else until `/v2/` responds.
         assert_eq!(
             wire::get(way, "/v2/", &[]).await.status,
             StatusCode::UNAUTHORIZED
@@ -128,7 +129,7 @@ async fn who_was_let_in_before_is_asked_and_served() {
         }
     }
     assert!(after == before, "the same challenges and the same bytes");
-    // How containerd begins with an image that is named by its digest.
+    // This is containerd's first request for an image that is named by digest.
     let digest = stage.image.manifest_digest().to_string();
     let by_digest = format!("/v2/{}/manifests/{digest}", stage.image.repository());
     for way in &ways {

@@ -1,4 +1,5 @@
-//! The page on the admin port: who may see it, what it is told, and what a browser makes of that (row 128).
+//! The web page on the admin port: access control, the event feed and rendering in a browser (row
+//! 128).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,13 +16,13 @@ use crate::wire::{self, Reply};
 
 const EVENTS: &str = "/api/v1/events";
 
-/// Pages that an agent serves at a time.
+/// The number of open pages that an agent serves at once.
 const PAGES_MAX: usize = 8;
 
-/// How soon the others know that a member has died, and half a second until a page hears of it.
+/// Time to detect a dead member, plus half a second to update the page.
 const MARKED_WITHIN: Duration = Duration::from_millis(12_500);
 
-/// Where pictures of the page go, if anywhere.
+/// Environment variable that names a directory for screenshots.
 const PICTURES: &str = "DARTER_PICTURES";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,7 +34,7 @@ async fn the_page_is_for_this_host_and_loads_nothing_from_elsewhere() {
     })
     .await;
     let admin = stage.admin_port(0);
-    // From the page on, whatever a file names is there.
+    // Follow all references from the page and check that each file exists.
     let mut files = vec!["/".to_owned()];
     let mut at = 0;
     while let Some(path) = files.get(at).cloned() {
@@ -70,7 +71,8 @@ async fn the_page_is_for_this_host_and_loads_nothing_from_elsewhere() {
     }
 }
 
-/// A page whose own name leads to this host by now: its browser lets it read what is answered there.
+/// DNS rebinding: a foreign page's name now resolves to this host, so the browser lets it read
+/// responses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_that_gave_this_host_its_name_reads_nothing() {
     let overrides = json!({
@@ -113,7 +115,7 @@ async fn a_page_that_gave_this_host_its_name_reads_nothing() {
     }
 }
 
-/// Reads events until `subject` has come with what is wanted.
+/// Reads events until a `subject` event satisfies `wanted`.
 async fn told(events: &mut Reply, subject: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let mut text = String::new();
     loop {
@@ -166,7 +168,7 @@ async fn a_page_is_told_which_piece_came_from_where() {
             "agent {at}: {map}"
         );
     }
-    // There is room for others when some have gone.
+    // Closing pages frees their slots.
     let mut pages = vec![events];
     while pages.len() < PAGES_MAX {
         pages.push(wire::get(&admin[1], EVENTS, &[]).await);
@@ -182,7 +184,7 @@ async fn a_page_is_told_which_piece_came_from_where() {
     .await;
 }
 
-/// How many pixels of the maps have the colours that the style sheet has by some names.
+/// Counts the pixels of the piece maps by their colour's name in the style sheet.
 const PIXELS: &str = "
     const style = getComputedStyle(document.documentElement);
     const pixels = { members: 0, registry: 0, missing: 0 };
@@ -198,7 +200,7 @@ const PIXELS: &str = "
     }
     return pixels;";
 
-/// Whether there are pulls, and all are over.
+/// Checks that there are pulls and that all have finished.
 const OVER: &str = "
     const states = [...document.querySelectorAll('.pull')].map((pull) => pull.dataset.state);
     return states.length > 0 && states.every((state) => state === 'done');";
@@ -227,7 +229,8 @@ async fn maps_fill_during_a_cold_pull_and_a_killed_agent_is_marked() {
     })
     .await;
     let watch = async {
-        // Members, registry and what is missing, all on one map with a row for each agent.
+        // One map, with a row per agent, shows pieces from members, from the registry and missing
+        // ones.
         let half = wait::within(wait::PATIENCE, "the map is partly filled", async || {
             let pixels: BTreeMap<String, u64> =
                 serde_json::from_value(browser.run(PIXELS).await).unwrap();
@@ -278,7 +281,7 @@ async fn maps_fill_during_a_cold_pull_and_a_killed_agent_is_marked() {
     browser.close().await;
 }
 
-/// Stands for the connection to the agent.
+/// A stub for the connection to the agent.
 const FEED: &str = "
     window.EventSource = class extends EventTarget {
         static OPEN = 1;
@@ -287,10 +290,10 @@ const FEED: &str = "
         close() {}
     };";
 
-/// Seconds of a processor that the page may take in the six that it is there. With all of them frames would wait for each other.
+/// CPU seconds that the page may use in its six seconds. At the full six, frames would queue up.
 const BUSY_MAX: f64 = 4.0;
 
-/// What the page has taken so far.
+/// Returns the page's CPU time so far.
 async fn busy(browser: &Browser) -> f64 {
     let metrics = browser.command("Performance.getMetrics", json!({})).await;
     let metrics = metrics["metrics"].as_array().unwrap();
@@ -323,7 +326,7 @@ async fn five_hundred_members_and_fifty_pulls_move_smoothly() {
     browser
         .go(&format!("http://{}/", stage.agent(0).addresses().admin))
         .await;
-    // Counted as time of the processor, since other work on the machine takes frames from any page.
+    // Measure CPU time, because other load on the machine makes any page drop frames.
     browser
         .command("Performance.enable", json!({"timeDomain": "threadTicks"}))
         .await;
@@ -337,12 +340,12 @@ async fn five_hundred_members_and_fifty_pulls_move_smoothly() {
     browser.close().await;
 }
 
-/// Waits until what follows from a change of the window is drawn.
+/// Waits for the redraw after a window change.
 const DRAWN: &str = "
     const done = arguments[arguments.length - 1];
     requestAnimationFrame(() => requestAnimationFrame(() => done()));";
 
-/// Keeps what is to be seen on a phone and on a desk, by day and by night, for people to look at.
+/// Saves phone and desktop screenshots in light and dark mode, for manual review.
 async fn pictures(browser: &Browser, name: &str) {
     let Some(directory) = std::env::var_os(PICTURES).map(PathBuf::from) else {
         return;

@@ -1,5 +1,5 @@
-//! What an agent gives to a peer that is none of its own kind (row 61): pieces, by number, with a proof, and of nothing that
-//! it does not hold.
+//! The piece protocol as a foreign peer sees it (row 61): an agent serves pieces by number, with a
+//! proof, and only for tasks that it holds.
 
 use darter_swarm::identity::verify_piece;
 use darter_tracker::{Digest, PieceDigest, PieceIndex, TaskId};
@@ -26,7 +26,7 @@ async fn a_peer_gets_each_piece_with_its_proof_and_nothing_else() {
     let from = stage.agent(0).addresses().peer;
     let cut = pieces(geometry);
     assert_eq!(cut.len(), 7);
-    // Each by itself, in no order: every piece is a range of the blob.
+    // Request the pieces out of order. Each is a range of the blob.
     for at in [3, 0, 6, 5, 1, 4, 2, 3] {
         let (proof, bytes) = peer.take(from, task, at).await.unwrap();
         assert!(bytes == blob.read(cut[at as usize].clone()), "piece {at}");
@@ -35,7 +35,7 @@ async fn a_peer_gets_each_piece_with_its_proof_and_nothing_else() {
             verify_piece(&keys, &task, &geometry, PieceIndex(at), &proof).is_ok(),
             "piece {at}"
         );
-        // The proof is of this piece alone.
+        // The proof is valid for this piece only.
         assert!(
             verify_piece(&keys, &task, &geometry, PieceIndex((at + 1) % 7), &proof).is_err(),
             "piece {at}"

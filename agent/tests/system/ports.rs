@@ -1,4 +1,4 @@
-//! What an agent listens on: what its configuration says, where it says so, and nothing else (rows 101 and 116).
+//! An agent listens on its configured addresses and nowhere else (rows 101 and 116).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -13,7 +13,7 @@ use crate::wire::{self, Way};
 /// The state of a listening TCP socket in the kernel's table.
 const LISTEN: &str = "0A";
 
-/// Protocol and address.
+/// Listening sockets, as protocol and address.
 pub(crate) type Open = BTreeSet<(&'static str, SocketAddr)>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -24,7 +24,7 @@ async fn only_the_configured_ports_are_open() {
         ..Plan::default()
     })
     .await;
-    // Having talked to peers, registry and clients changes nothing.
+    // Traffic with peers, registry and clients opens no further ports.
     for pulled in [false, true] {
         if pulled {
             stage.pull_all().await;
@@ -47,7 +47,7 @@ async fn only_the_configured_ports_are_open() {
             );
         }
     }
-    // Peers that use QUIC alone do not listen for TCP. Without a secret there are none to listen for: see `alone`.
+    // A QUIC-only agent has no TCP peer port. `alone` covers agents without a secret.
     let own = *stage.agent(0).addresses();
     stage
         .restart(0, &[], |config| config["peer"]["transport"] = json!("quic"))
@@ -80,7 +80,8 @@ async fn the_proxy_is_reached_where_it_listens_and_nowhere_else() {
         let port = free_port();
         reconfigure(agent, |config| {
             config["proxy"]["listen"] = json!(SocketAddr::new(listen.into(), port));
-            // An agent that listens beyond loopback may not tell peers a loopback address; this one has no peers.
+            // An agent that listens beyond loopback must not advertise a loopback address, so run
+            // it without peers.
             config.as_object_mut().unwrap().remove("secret_file");
             config["node"].as_object_mut().unwrap().remove("advertise");
         });
@@ -112,8 +113,8 @@ async fn the_proxy_is_reached_where_it_listens_and_nowhere_else() {
     }
 }
 
-/// Addresses of this host besides 127.0.0.1: another of loopback's, and the one that packets to other networks leave from,
-/// where there is one. Nothing is sent.
+/// Returns addresses of this host other than 127.0.0.1: a second loopback address and, if there is
+/// one, the outbound address. Sends no packets.
 fn other_addresses() -> Vec<IpAddr> {
     let outward = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
         socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
@@ -124,7 +125,7 @@ fn other_addresses() -> Vec<IpAddr> {
         .collect()
 }
 
-/// A port that is free at all addresses, for now.
+/// Returns a port that is currently free on all addresses.
 fn free_port() -> u16 {
     std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))
         .unwrap()
@@ -133,7 +134,7 @@ fn free_port() -> u16 {
         .port()
 }
 
-/// Where a process takes connections or datagrams.
+/// Returns the sockets on which a process accepts connections or datagrams.
 pub(crate) fn listening(process: u32) -> Open {
     let descriptors = std::fs::read_dir(format!("/proc/{process}/fd")).unwrap();
     let inodes: BTreeSet<String> = descriptors
@@ -167,7 +168,7 @@ pub(crate) fn listening(process: u32) -> Open {
         .map(|(protocol, socket)| (socket.inode.clone(), (protocol, socket)))
         .collect();
     let own = inodes.iter().filter_map(|inode| by_inode.get(inode));
-    // Any UDP socket takes datagrams, as long as it is connected to nobody.
+    // Every unconnected UDP socket accepts datagrams.
     let takes = own.filter(|(protocol, socket)| match *protocol {
         "tcp" => socket.state == LISTEN,
         _ => socket.remote_port == 0,
@@ -177,7 +178,7 @@ pub(crate) fn listening(process: u32) -> Open {
         .collect()
 }
 
-/// A line of the kernel's tables.
+/// A row of the kernel's socket tables.
 struct Socket {
     local: SocketAddr,
     remote_port: u16,
@@ -196,7 +197,7 @@ fn socket(line: &str) -> Option<Socket> {
     })
 }
 
-/// Addresses are printed as the integers that they are in memory, in network order, four bytes at a time.
+/// Parses an address. The kernel prints its network-order bytes as native 32-bit integers.
 fn address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let word = |at: usize| {
@@ -216,7 +217,7 @@ fn address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// So that the tests above look at the right place.
+/// Checks the helper that the tests above depend on.
 #[test]
 fn sockets_of_this_process_are_found() {
     let (tcp, udp) = (

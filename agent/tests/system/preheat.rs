@@ -1,4 +1,5 @@
-//! Harbor's requests to Dragonfly v1, in its order and with its headers, and what a preheat saves (rows 121 to 123).
+//! Preheating, including Harbor's Dragonfly v1 requests in their order and with their headers (rows
+//! 121 to 123).
 
 use darter_tools::demo::image::Blob;
 use darter_tools::demo::registry::Options;
@@ -9,7 +10,7 @@ use crate::stage::{MIB, Plan, Stage, private, puller, run};
 use crate::wait;
 use crate::wire;
 
-/// As Harbor's client sends it.
+/// Sends a request as Harbor's client does.
 async fn call(
     stage: &Stage,
     method: Method,
@@ -41,7 +42,7 @@ async fn ended(stage: &Stage, id: &str) -> Value {
     last
 }
 
-/// All blobs, with a token of its own.
+/// Pulls all blobs with a new token.
 async fn pull(stage: &Stage, at: usize, authorization: &str) {
     let way = stage.through(at);
     let token = wire::token(&way, "/token", authorization).await;
@@ -149,7 +150,7 @@ async fn harbor_has_an_image_fetched_before_anybody_pulls_it() {
             "{answer}"
         );
     }
-    // Without credentials the registry's own no is the reason.
+    // Without credentials, the error reports the registry's refusal.
     let image = json!({"type": "image", "url": format!("{url}x"), "headers": {}});
     let (_, started) = call(&stage, Method::POST, "/preheats", Some(&image)).await;
     let shown = ended(&stage, started["ID"].as_str().unwrap()).await;
@@ -225,7 +226,7 @@ async fn an_image_is_put_on_all_nodes_and_taken_off_them() {
             String::from_utf8(reply.whole().await.to_vec()).unwrap(),
         )
     };
-    // Clients that have just ended may hold it for a moment longer.
+    // Clients that have just finished may hold the blob for a moment longer.
     wait::until("all have removed it", async || {
         remove().await.0 != StatusCode::CONFLICT
     })

@@ -58,7 +58,7 @@ async fn no_byte_without_the_registrys_leave() {
                 "{:?}",
                 head.headers
             );
-            // The manifest is the registry's to give.
+            // The registry authorizes the manifest too.
             let manifest = wire::get(way, &stage.manifest_path(), refused).await;
             assert_eq!(manifest.status, StatusCode::UNAUTHORIZED);
             assert!(manifest.header("www-authenticate").starts_with("Basic "));
@@ -70,7 +70,7 @@ async fn no_byte_without_the_registrys_leave() {
         "blob bytes were given away"
     );
 
-    // Whom the registry lets in gets them, from the cache.
+    // Authorized clients are served from the cache.
     for (at, way) in &ways {
         let allowed = [("authorization", right.as_str())];
         let whole = wire::get(way, &path, &allowed).await;
@@ -92,7 +92,7 @@ async fn no_byte_without_the_registrys_leave() {
     );
 }
 
-/// A yes is for one repository and one credential.
+/// An authorization covers one repository and one credential.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_one_client_may_have_says_nothing_about_the_next() {
     let stage = Stage::start(Plan {
@@ -105,7 +105,7 @@ async fn what_one_client_may_have_says_nothing_about_the_next() {
     stage.pull([0]).await;
     let digest = stage.image.layers()[0].digest();
     let right = puller("right").authorization();
-    // Another repository of the same registry does not have the blob, whoever asks.
+    // Another repository of the same registry lacks the blob, even for an authorized client.
     let elsewhere = format!("/v2/another/place/blobs/{digest}");
     let direct = wire::get(&stage.direct(), &elsewhere, &[("authorization", &right)]).await;
     let through = wire::get(&stage.through(0), &elsewhere, &[("authorization", &right)]).await;
@@ -113,7 +113,7 @@ async fn what_one_client_may_have_says_nothing_about_the_next() {
         (through.status, direct.status),
         (StatusCode::NOT_FOUND, StatusCode::NOT_FOUND)
     );
-    // Two clients that ask at the same time are two questions.
+    // Concurrent clients are authorized separately.
     let path = stage.blob_path(&digest);
     let (way, allowed) = (stage.through(0), [("authorization", right.as_str())]);
     let (yes, no) = tokio::join!(
@@ -124,7 +124,7 @@ async fn what_one_client_may_have_says_nothing_about_the_next() {
         (yes.status, no.status),
         (StatusCode::OK, StatusCode::UNAUTHORIZED)
     );
-    // Credentials are for the registry: they are in no log.
+    // Credentials never appear in the log.
     let log = log(stage.agent(0));
     let secret = right.strip_prefix("Basic ").unwrap();
     assert!(!log.contains(secret) && !log.contains("right"), "{log}");

@@ -1,4 +1,4 @@
-//! Agents whose own way out is a proxy, as their environment says.
+//! Agents that reach registries through a proxy named in their environment.
 
 use http::StatusCode;
 use serde_json::json;
@@ -16,10 +16,10 @@ async fn the_environments_proxy_leads_to_the_registry_and_not_to_members() {
         ..Plan::default()
     };
     let mut stage = Stage::start_unready(plan).await;
-    // It answers whatever host it is asked for, so it is the proxy as well. Nobody resolves the name.
+    // The registry ignores the host name, so it doubles as the proxy. The name is never resolved.
     let proxy = format!("http://{}", stage.registry.address());
     for at in 0..2 {
-        // The line for clients, where it does not belong.
+        // The setting for clients, mistakenly applied to the agent itself.
         let itself = format!("http://{}", stage.agent(at).addresses().proxy);
         stage
             .restart(

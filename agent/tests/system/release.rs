@@ -1,4 +1,4 @@
-//! One number and one commit for all that is given to users, and the image under manifests of before.
+//! All release artefacts carry one version and commit, and the image works with older manifests.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
@@ -14,17 +14,17 @@ use crate::stage::{command, program};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The workloads of releases, as they were.
+/// The workloads of earlier releases, unchanged.
 const RELEASED: [&str; 2] = ["7d49ef7.yaml", "2c327da.yaml"];
 
-/// The user of the agent in all of them.
+/// The agent's user ID in all of them.
 const USER: u32 = 65532;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// What a program prints that cannot fail.
+/// Runs a command that must succeed and returns its output.
 fn output(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(
@@ -50,7 +50,7 @@ fn the_program_names_its_commit() {
         .split_once(") commit ")
         .unwrap()
         .1;
-    // Sources from an archive have no repository.
+    // A source archive has no git repository.
     if root().join(".git").exists() {
         let head = output(
             Command::new("git")
@@ -82,7 +82,7 @@ fn shells_and_man_are_told_of_every_command() {
     }
 }
 
-/// Nodes do not pull a tag again that they have.
+/// Nodes do not pull a tag that they already have.
 #[test]
 fn whatever_is_installed_has_the_programs_version() {
     for (folder, kustomization) in kustomizations() {
@@ -116,7 +116,7 @@ fn whatever_is_installed_has_the_programs_version() {
     }
 }
 
-/// Who raises the image's tag alone has pods that run.
+/// Pods keep working for a user who only bumps the image tag.
 #[test]
 fn the_image_does_what_released_manifests_ask_for() {
     let folder = root().join("agent/tests/system/release");
@@ -142,13 +142,13 @@ fn the_image_does_what_released_manifests_ask_for() {
     assert_eq!(prepared, 2);
 }
 
-/// Runs an init container that gives a folder to the agent, and looks whether it has.
+/// Runs an init container and checks that it hands the cache directory to the agent's user.
 fn prepare(container: &Value) {
     let top = tempfile::tempdir().unwrap();
     let cache = top.path().join("cache");
     fs::create_dir(&cache).unwrap();
     let us = fs::metadata(&cache).unwrap();
-    // Only root can give something away.
+    // Only root can change a file's owner.
     let (uid, gid) = if us.uid() == 0 {
         (USER, USER)
     } else {

@@ -1,4 +1,4 @@
-//! `kill -9`, again and again: what is on the disk is not fetched a second time.
+//! Repeated `kill -9`: data on disk is never fetched again.
 
 use std::collections::BTreeSet;
 
@@ -10,16 +10,15 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::stage::{KIB, MIB, Plan, Stage, WHOLE, at_rate, holders, homes, metric, published};
 use crate::wait::{self, PATIENCE};
 
-/// How often the agent is killed.
 const KILLS: u64 = 20;
 
-/// Three layers that are open at once.
+/// Three layers that download concurrently.
 const LAYERS: [u64; 3] = [10 * MIB + 99, 8 * MIB + 7, 7 * MIB + 1];
 
-/// Large, so that what sockets hold is small beside it.
+/// Large enough to dwarf socket buffers.
 const PIECE_BYTES: u64 = MIB;
 
-/// What the registry's connection has taken and the agent not read when it is killed: both kernels' buffers.
+/// Bytes that are sent but unread at a kill: the socket buffers on both sides.
 const SOCKET_BYTES: u64 = 512 << 10;
 
 /// Bytes per second of each layer, so that kills hit at many offsets.
@@ -41,10 +40,10 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
     let total: u64 = LAYERS.iter().sum();
     let step = total / (KILLS + 1);
     for kill in 0..KILLS {
-        // Rising, each somewhere in its own twentieth.
+        // Increasing offsets, one at random in each twentieth of the image.
         let offset = kill * step + rng.random_range(0..step);
         let before = stage.registry.stats();
-        // What is sent again now was lost when the agent was killed the last time, with these layers open.
+        // Bytes resent in this round were lost at the previous kill, when these layers were open.
         let agent = stage.agent(0);
         let open = stage
             .image
@@ -61,7 +60,7 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
                     .sum();
                 (sent >= offset).then_some(())
             });
-            // What becomes of the client does not matter: its agent is killed.
+            // The client's result does not matter, since its agent is about to be killed.
             tokio::select! {
                 biased;
                 () = reached => {}
@@ -90,7 +89,7 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
         "seed {seed}: {} bytes again in all",
         repeated(&stats)
     );
-    // And after all that the cache is whole: a last restart needs nothing.
+    // The cache is now complete, so a final restart fetches nothing.
     let agent = stage.agent_mut(0);
     agent.kill().await;
     agent.start().unwrap();
@@ -104,11 +103,12 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
     );
 }
 
-/// How often an agent loses its cache.
+/// The number of times that an agent loses its cache.
 const LOSSES: usize = 4;
 
-/// Row 15: an agent comes back with nothing while another has everything. Some blobs it is the home of, and has forgotten
-/// who has them; of others the holder is. As an agent is another member after each start, they are others each time.
+/// Row 15. The restarted agent is the home of some blobs and has forgotten their holders. The
+/// holder is the home of the rest. Each start creates a new member ID, so the split changes every
+/// time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_comes_back_with_nothing_gets_it_from_the_others() {
     let layers: Vec<u64> = (0..12).map(|at| 900 * KIB + at).collect();
@@ -121,7 +121,8 @@ async fn who_comes_back_with_nothing_gets_it_from_the_others() {
     let (holder, loser) = (0, 1);
     stage.pull([holder]).await;
     let before = stage.settled().await;
-    // It has said so: somebody who dies while a pull takes leave of him is another matter.
+    // Wait for the announcements. This test does not cover a member that dies while a pull signs
+    // off.
     wait::until(
         "the other hears that the holder has everything",
         async || everything_is_held(&stage, loser).await,
@@ -169,7 +170,7 @@ async fn who_comes_back_with_nothing_gets_it_from_the_others() {
     assert_eq!(home_of, all, "both were homes");
 }
 
-/// Whether an agent knows somebody else who has all of each blob.
+/// Returns whether an agent knows another full holder of every blob.
 async fn everything_is_held(stage: &Stage, at: usize) -> bool {
     let known = join_all(
         stage
@@ -183,12 +184,12 @@ async fn everything_is_held(stage: &Stage, at: usize) -> bool {
         .all(|holders| holders.values().any(|held| *held == WHOLE))
 }
 
-/// Different bytes of a blob that were sent.
+/// Returns the number of distinct bytes sent of a blob.
 fn distinct(blob: &BlobStats) -> u64 {
     blob.body_bytes - blob.repeated_bytes()
 }
 
-/// Bytes that were sent before.
+/// Returns the number of bytes that were resent.
 fn repeated(stats: &Stats) -> u64 {
     stats.blobs.values().map(BlobStats::repeated_bytes).sum()
 }

@@ -1,8 +1,9 @@
-//! Private registries, by password and by token: who may read a blob gets it through any agent, whoever else gets no byte of
-//! it, and nobody finds a credential where it does not belong (S17, S20, S24; rows 92 and 93).
+//! Private registries with passwords and tokens (S17, S20, S24; rows 92 and 93). An authorized
+//! client can read a blob through any agent, other clients receive no byte of it, and credentials
+//! never leak.
 //!
-//! That a right which was revoked ends within a minute is shown where time can be moved: `proxy/authorize/tests.rs`, and
-//! `proxy/tests/revoked.rs` with a client and its bytes.
+//! Revoked access ends within a minute. That needs virtual time, so it is tested in
+//! `proxy/authorize/tests.rs` and, with a real client, in `proxy/tests/revoked.rs`.
 
 mod model;
 mod registry;
@@ -29,10 +30,10 @@ use crate::wait;
 use crate::wire;
 use registry::{Guarded, Scheme, basic};
 
-/// Who may read `alpha/...` and `shared/both`.
+/// May read `alpha/...` and `shared/both`.
 const ALICE: (&str, &str) = ("alice", "pw-0f-al1ce");
 
-/// Who may read `beta/own` and `shared/both`.
+/// May read `beta/own` and `shared/both`.
 const BOB: (&str, &str) = ("bob", "pw-0f-b0b");
 
 const RIGHTS: [(&str, &str); 5] = [
@@ -51,23 +52,23 @@ const REPOSITORIES: [&str; 5] = [
     "nobody/at-all",
 ];
 
-/// Refused attempts that the test makes at least: a promise of the project.
+/// The minimum number of refused attempts that the project promises.
 const REFUSED_MIN: usize = 1000;
 
-/// Attempts that run at the same time.
+/// Concurrent attempts.
 const AT_ONCE: usize = 25;
 
-/// Bytes of which a part would be recognised in an answer.
+/// The length of a blob fragment that counts as a leak in a response.
 const TRACE_BYTES: usize = 24;
 
-/// A blob under its name.
+/// A blob with its digest.
 #[derive(Clone)]
 struct Named {
     digest: String,
     bytes: Bytes,
 }
 
-/// One request, and what a registry would say to it.
+/// A request and the registry's verdict on it.
 struct Attempt {
     agent: usize,
     mirror: bool,
@@ -77,18 +78,18 @@ struct Attempt {
     method: Method,
     range: Option<(usize, usize)>,
     headers: Vec<(&'static str, String)>,
-    /// The status that refuses it.
+    /// The refusal status, if the registry refuses it.
     refused: Option<u16>,
 }
 
-/// The stage, the registries, and everything that may be asked with.
+/// The stage, the registries and all credentials to try.
 struct Scene {
     stage: Stage,
     guarded: Guarded,
     blobs: Vec<Named>,
     authorizations: Vec<(Scheme, Option<String>)>,
     rng: StdRng,
-    /// Blob bytes that agents gave to whom they were for, but for what was passed through.
+    /// Blob bytes that agents served to authorized clients, excluding pass-through.
     given: u64,
     refused: usize,
     granted: usize,
@@ -99,7 +100,7 @@ async fn who_may_not_read_a_blob_gets_no_byte_of_it_in_a_thousand_attempts() {
     let mut scene = Scene::start(20_261_126).await;
     let ear = Ear::listen(&scene).await;
 
-    // Nobody has anything yet: attempts that are refused do not even make an agent fetch.
+    // All caches are empty. Refused attempts must not trigger a fetch.
     let before = scene.attempts(250, |attempt| attempt.refused.is_some());
     scene.run(before).await;
     for name in [
@@ -108,7 +109,8 @@ async fn who_may_not_read_a_blob_gets_no_byte_of_it_in_a_thousand_attempts() {
     ] {
         assert_eq!(scene.stage.sum(name).await, 0, "{name}");
     }
-    // What Alice has pulled through one agent is no more Bob's through that one, and the other does not fetch it for him.
+    // Alice's pull does not authorize Bob on that agent, and the other agent fetches nothing for
+    // him.
     scene.pull_all(0).await;
     let half = scene.attempts(400, |attempt| attempt.refused.is_some());
     scene.run(half).await;
@@ -120,7 +122,7 @@ async fn who_may_not_read_a_blob_gets_no_byte_of_it_in_a_thousand_attempts() {
         metric(scene.stage.agent(1), "darter_registry_received_bytes_total").await,
         0
     );
-    // Both have it, and those who may read it do.
+    // Both agents have the blobs. Mix authorized and unauthorized attempts.
     scene.pull_all(1).await;
     let mut mixed = scene.attempts(400, |attempt| attempt.refused.is_some());
     mixed.extend(scene.attempts(200, |attempt| attempt.refused.is_none()));
@@ -136,7 +138,7 @@ async fn who_may_not_read_a_blob_gets_no_byte_of_it_in_a_thousand_attempts() {
         scene.refused,
         scene.granted
     );
-    // Every byte that left the agents' caches is one that somebody got who may.
+    // Every byte served from a cache went to an authorized client.
     wait::until(
         "all that was given was given to whom it is for",
         async || scene.stage.sum("darter_client_sent_bytes_total").await == scene.given,
@@ -146,9 +148,9 @@ async fn who_may_not_read_a_blob_gets_no_byte_of_it_in_a_thousand_attempts() {
     scene.nothing_leaks(&ear).await;
 }
 
-/// Row 93: agents obtain no tokens and keep none. Each client asks for its own, once, and those that ask in the same words at the
-/// same time are one question, of each of the two users at least one; the registry is asked by none of them whether it may have
-/// what its manifest lists; and the blob leaves the registry once.
+/// Row 93: agents neither obtain nor store tokens. Each client requests its own once. Identical
+/// concurrent requests are coalesced, which leaves at least one per user. The manifest authorizes
+/// its blobs, and the registry sends the blob once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_pulls_cost_the_token_server_one_request_each_at_most() {
     const PULLS: usize = 50;
@@ -260,8 +262,8 @@ impl Scene {
         scene
     }
 
-    /// Everything that somebody could come with: nothing, what is wrong, what is somebody else's, what is for another
-    /// repository or another registry.
+    /// Returns all credentials to try: none, wrong ones, another user's, and those for another
+    /// repository or registry.
     async fn authorizations(&self) -> Vec<(Scheme, Option<String>)> {
         let (alice, bob) = (basic(ALICE), basic(BOB));
         let mut all = vec![
@@ -287,7 +289,7 @@ impl Scene {
             .collect()
     }
 
-    /// A token for a repository, got through an agent.
+    /// Obtains a token for a repository through an agent.
     async fn token(&self, authorization: &str, name: &str) -> String {
         let way = self.stage.way(0, self.guarded.token_server.address);
         wire::token(
@@ -298,7 +300,7 @@ impl Scene {
         .await
     }
 
-    /// Gets every blob for those who may have it, as they would: the manifest first.
+    /// Pulls every blob as an authorized client would, starting with the manifest.
     async fn pull_all(&mut self, agent: usize) {
         for (name, who) in [
             ("alpha/private", ALICE),
@@ -330,7 +332,7 @@ impl Scene {
         }
     }
 
-    /// So many attempts of a kind.
+    /// Generates `count` random attempts that satisfy `wanted`.
     fn attempts(&mut self, count: usize, wanted: impl Fn(&Attempt) -> bool) -> Vec<Attempt> {
         let mut attempts = Vec::with_capacity(count);
         while attempts.len() < count {
@@ -369,7 +371,7 @@ impl Scene {
             .map(|with| ("authorization", with))
             .collect();
         match rng.random_range(0..6) {
-            // The right words in the wrong place.
+            // Valid credentials in the wrong header.
             0 => headers.push(("cookie", format!("authorization={}", basic(ALICE)))),
             1 => headers.push(("x-forwarded-authorization", basic(ALICE))),
             2 => headers.push(("connection", "x-hop".to_owned())),
@@ -404,7 +406,8 @@ impl Scene {
         }
     }
 
-    /// Makes an attempt, which must end as the registry says; how many bytes of the blob it got.
+    /// Makes an attempt and checks it against the registry's verdict. Returns the blob bytes
+    /// received.
     async fn make(&self, attempt: &Attempt) -> u64 {
         let registry = self.guarded.registry(attempt.scheme).address;
         let mut path = format!("/v2/{}/blobs/{}", attempt.name, attempt.blob.digest);
@@ -452,7 +455,7 @@ impl Scene {
         body.len() as u64
     }
 
-    /// Nothing that anybody came with is in a log, a metric, an argument, or a message to a peer.
+    /// Asserts that no credential appears in a log, a metric, an argument or a message to a peer.
     async fn nothing_leaks(&self, ear: &Ear) {
         let mut secrets: BTreeSet<String> = [ALICE.1, BOB.1, "wr0ng-pw", "tok3n-"]
             .map(str::to_owned)
@@ -513,7 +516,7 @@ impl Scene {
     }
 }
 
-/// Whether an answer has bytes of the blob.
+/// Returns whether a response contains bytes of the blob.
 fn shares(body: &[u8], blob: &[u8]) -> bool {
     body.len() >= TRACE_BYTES
         && body
@@ -521,7 +524,7 @@ fn shares(body: &[u8], blob: &[u8]) -> bool {
             .any(|part| blob.windows(TRACE_BYTES).any(|window| window == part))
 }
 
-/// Whether an answer repeats what it was asked with.
+/// Returns whether a response echoes the request's credentials.
 fn names_secret(answered: &HeaderMap, body: &[u8], asked: &[(&str, String)]) -> bool {
     let said = format!("{answered:?}{}", String::from_utf8_lossy(body));
     let words = asked
@@ -531,7 +534,7 @@ fn names_secret(answered: &HeaderMap, body: &[u8], asked: &[(&str, String)]) -> 
     words.into_iter().any(|word| said.contains(word))
 }
 
-/// A member that is interested in everything and notes every byte that it is told.
+/// A member that registers for every blob and records all messages that it receives.
 struct Ear {
     heard: Arc<Mutex<Vec<u8>>>,
     _listening: AbortOnDropHandle<()>,
@@ -592,7 +595,7 @@ impl Ear {
     }
 }
 
-/// Notes a message as it was encoded, and as it is printed.
+/// Records a message in both its wire and its debug form.
 fn note(log: &Mutex<Vec<u8>>, message: &(impl Serialize + std::fmt::Debug)) {
     let mut log = log.lock().unwrap();
     log.extend(postcard::to_allocvec(message).unwrap());

@@ -1,5 +1,5 @@
-//! Row 21: a seed anchors the cluster. Nodes that know nobody else meet there, it is the home of every blob, and when it
-//! is gone the others go on.
+//! Row 21: a seed anchors the cluster. Nodes find each other through it, it is the home of every
+//! blob, and the cluster survives its loss.
 
 use std::net::SocketAddr;
 
@@ -11,10 +11,11 @@ use serde_json::json;
 use crate::stage::{MIB, Plan, Stage, at_rate, homes, metric, published, reconfigure, signal};
 use crate::wait;
 
-/// Bytes per second of each blob: slow enough to be in the middle of it.
+/// Bytes per second and blob, slow enough to interrupt a pull.
 const RATE: u64 = 12 * MIB;
 
-/// What may leave the registry twice because the machine is busy; without a home that both agree on it is everything.
+/// The share that the registry may resend on a busy machine. Without an agreed home it would resend
+/// everything.
 const AGAIN_PERCENT_MAX: u64 = 25;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,7 +32,7 @@ async fn a_seed_brings_nodes_together_and_may_go() {
     for at in 0..3 {
         let agent = stage.agent_mut(at);
         agent.stop().await;
-        // Whom it has met meanwhile is forgotten as well.
+        // This also removes the members that the agent remembers.
         let _ = std::fs::remove_dir_all(agent.cache_dir());
         reconfigure(agent, |config| {
             if at == seed {
@@ -45,7 +46,7 @@ async fn a_seed_brings_nodes_together_and_may_go() {
     for at in 0..3 {
         stage.agent_mut(at).start().unwrap();
     }
-    // All three count all three, though the nodes were told of the seed only.
+    // All three find each other, although the nodes only know the seed's address.
     stage.ready().await;
     every_home_is(&stage, stage.agent(seed).addresses().peer).await;
 
@@ -53,7 +54,7 @@ async fn a_seed_brings_nodes_together_and_may_go() {
     get_all(&stage, &nodes, &calm).await;
     once(&stage, &calm);
 
-    // The seed dies in the middle of a pull: both clients get everything, and the nodes keep each other.
+    // The seed dies mid-pull. Both clients finish, and the nodes stay connected.
     let kill = async {
         let sent = wait::within(wait::PATIENCE, "the pull has begun", async || {
             Some(stage.sent(&rough).body_bytes).filter(|sent| *sent >= 4 * MIB)
@@ -78,13 +79,13 @@ async fn a_seed_brings_nodes_together_and_may_go() {
     get_all(&stage, &nodes, &alone).await;
     once(&stage, &alone);
 
-    // It is found again, and is the home again.
+    // The restarted seed rejoins and becomes the home again.
     stage.agent_mut(seed).start().unwrap();
     stage.ready().await;
     every_home_is(&stage, stage.agent(seed).addresses().peer).await;
 }
 
-/// What one node has got is there for the next, although the first has gone meanwhile.
+/// The second node finds the blob in the swarm after the first has left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_keeps_blobs_for_others() {
     let mut stage = Stage::start(Plan {
@@ -110,12 +111,12 @@ async fn a_seed_keeps_blobs_for_others() {
     );
 }
 
-/// Gets a blob through some agents at once, rightly.
+/// Fetches and verifies a blob through several agents at once.
 async fn get_all(stage: &Stage, agents: &[usize], blob: &Blob) {
     join_all(agents.iter().map(|at| stage.get(*at, blob))).await;
 }
 
-/// The registry has sent the blob once.
+/// Asserts that the registry has sent the blob about once.
 fn once(stage: &Stage, blob: &Blob) {
     let sent = stage.sent(blob).body_bytes;
     let most = blob.length() * (100 + AGAIN_PERCENT_MAX) / 100;

@@ -1,6 +1,6 @@
-//! Content as registries hold it at the edges: as many layers as an image may have, a blob larger than any memory, layers that
-//! are kept elsewhere, and uploads that go wrong (rows 22 to 35). Indexes, artifacts, referrers, mounts, empty blobs and SHA-512
-//! are in `conformance`.
+//! Edge cases of registry content: the maximum number of layers, a blob larger than memory, foreign
+//! layers and failed uploads (rows 22 to 35). `conformance` covers indexes, artifacts, referrers,
+//! mounts, empty blobs and SHA-512.
 
 use std::time::Duration;
 
@@ -17,20 +17,21 @@ use crate::stage::{KIB, MIB, Plan, Stage, metric};
 use crate::unruly::{checked, stage};
 use crate::wire;
 
-/// As many layers as an image may have.
+/// The maximum number of layers in an image.
 const LAYERS_MAX: usize = 127;
 
-/// What an agent may take, whatever it serves.
+/// An agent's memory budget for any content.
 pub(crate) const MEMORY_BYTES_MAX: u64 = 128 * MIB;
 
 const GIGANTIC_BYTES: u64 = 10 << 30;
 
-/// What its registry gives at a time, and how long it waits then, so 4 MiB/s on each connection: a blob that is asked for whole
-/// is fetched as fast as it comes, and what has been fetched by the end of the test would else go by the machine's speed.
+/// Chunk size and pause for 4 MiB/s per connection. A whole blob is fetched at full speed, so
+/// without a limit the fetched total would depend on the machine.
 const GIGANTIC_STEP_BYTES: usize = 128 << 10;
 const GIGANTIC_PAUSE: Duration = Duration::from_millis(31);
 
-/// The most that may have been fetched for readers of some MiB: a run of pieces for each, and those around their positions.
+/// Limit on bytes fetched for readers of a few MiB: one run each, plus the pieces around their
+/// positions.
 const GIGANTIC_FETCHED_BYTES_MAX: u64 = 512 * MIB;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,20 +68,20 @@ async fn an_image_of_127_layers_comes_whole_but_for_one_that_is_wrong() {
         stage.try_pull(0).await.is_ok()
     })
     .await;
-    // The manifest that they were given speaks for all layers.
+    // The manifest authorizes all layers.
     let heads = stage.registry.stats().blob_heads();
     stage.pull_all().await;
     assert_eq!(stage.settled().await.blob_heads(), heads);
     for agent in stage.agents() {
         crate::wait::until("everything is published", async || {
-            // The config and the manifest, too.
+            // The config and the manifest count too.
             checked(&agent.cache_dir().join("blobs")) == LAYERS_MAX + 2
         })
         .await;
     }
 }
 
-/// Bytes of a blob that nobody could hold: each eight are their own place.
+/// Generates a range of the huge blob. Each eight-byte word holds its own index.
 fn gigantic(range: std::ops::Range<u64>) -> Vec<u8> {
     let first = range.start / 8;
     let words = (first..range.end.div_ceil(8)).flat_map(u64::to_le_bytes);
@@ -115,7 +116,7 @@ fn gigantic_registry(seen: &Seen) -> Reply {
     }
 }
 
-/// The most memory that an agent has had in use.
+/// Returns an agent's peak resident memory in bytes.
 pub(crate) fn memory_peak(agent: &Agent) -> u64 {
     let status =
         std::fs::read_to_string(format!("/proc/{}/status", agent.process_id().unwrap())).unwrap();
@@ -126,7 +127,8 @@ pub(crate) fn memory_peak(agent: &Agent) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * KIB
 }
 
-/// Nobody reads all of it here, so that its digest is never known: a part is given as its reader has to check the whole.
+/// No client reads the whole blob, so its digest is never verified. A client that reads ranges has
+/// to verify the whole itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_blob_of_ten_gibibytes_is_read_where_it_is_wanted() {
     let stage = stage().await;
@@ -181,7 +183,7 @@ async fn a_blob_of_ten_gibibytes_is_read_where_it_is_wanted() {
     .await;
     assert_eq!(past.status, StatusCode::RANGE_NOT_SATISFIABLE);
 
-    // Two clients begin with the whole, and leave.
+    // Two clients start on the whole blob and then disconnect.
     let begins = [0, 1].map(|at| {
         let (way, path) = (way(at), &path);
         async move {
@@ -225,8 +227,8 @@ async fn a_blob_of_ten_gibibytes_is_read_where_it_is_wanted() {
     );
 }
 
-/// Registries do not look whether a layer that is kept elsewhere is in the repository. An agent that took the manifest's word
-/// for it would give everybody what others have pulled.
+/// Registries do not check that a foreign layer is in the repository. An agent that trusted the
+/// manifest would expose other users' cached blobs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_foreign_layer_is_not_anothers_blob() {
     let stage = stage().await;
@@ -281,7 +283,7 @@ async fn a_foreign_layer_is_not_anothers_blob() {
     );
 }
 
-/// Whether a request that changes something had its effect is not known when it fails, so it is the client who tries again.
+/// A failed write may still have taken effect, so only the client may retry it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_is_made_once_and_ends_as_the_registry_says() {
     let stage = stage().await;
@@ -292,7 +294,8 @@ async fn an_upload_is_made_once_and_ends_as_the_registry_says() {
                 &[("range", &format!("0-{}", seen.body.len() - 1))],
                 b"",
             )),
-            // Without that word the next upload may go to a connection that is just being closed, and is not made twice.
+            // Without this header, the next upload could reuse the closing connection and would not
+            // be retried.
             "too-large" => Reply::Close(reply(413, &[("connection", "close")], b"too large")),
             "down" => Reply::Say(reply(500, &[("retry-after", "1")], b"down")),
             "closed" => Reply::Close(Vec::new()),

@@ -1,4 +1,4 @@
-//! A registry, an image, and agents to pull it through.
+//! The test fixture: a registry, an image and a cluster of agents.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
@@ -28,33 +28,34 @@ pub(crate) use agent::{
     reconfigure, run, samples, signal,
 };
 
-/// One cluster at a time.
+/// Allows one cluster at a time.
 static TURN: Mutex<()> = Mutex::const_new(());
 
-/// How long the agents may take to find each other.
+/// Time limit for the agents to find each other.
 const READY_MAX: Duration = Duration::from_secs(30);
 
-/// Fallbacks that a busy machine is forgiven. Agents that do without leases have one for most pieces.
+/// Fallbacks tolerated on a busy machine. Without leases, agents would fall back for most pieces.
 const FALLBACKS_MAX: u64 = 3;
 
-/// What the registry may send beside the image, at the most, where nothing counts as a fallback.
+/// Excess registry traffic tolerated without any fallback, as a percentage of the image.
 const EXCESS_PERCENT_MAX: u64 = 2;
 
 pub(crate) const KIB: u64 = 1 << 10;
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// What a test wants.
+/// The configuration of a stage.
 pub(crate) struct Plan {
     pub(crate) agents: usize,
     /// The layers' lengths in bytes.
     pub(crate) layers: Vec<u64>,
     /// Whether the registry speaks HTTPS.
     pub(crate) tls: bool,
-    /// How blobs are cut; `None` is as agents do by themselves.
+    /// The piece size, or `None` for the agents' default.
     pub(crate) piece_bytes: Option<u64>,
-    /// How the registry behaves; where it listens and its certificate are the stage's.
+    /// Registry options. The stage sets the address and the certificate.
     pub(crate) registry: registry::Options,
-    /// Laid over the agents' configuration; `{registry}` in it is the registry's address, `{host}` that without the port.
+    /// Merged into the agents' configuration. `{registry}` expands to the registry's address,
+    /// `{host}` to the same without the port.
     pub(crate) overrides: Value,
 }
 
@@ -71,7 +72,7 @@ impl Default for Plan {
     }
 }
 
-/// A registry that gives each blob so many bytes per second, all its readers together.
+/// Options for a registry that limits each blob to this rate, across all its readers.
 pub(crate) fn at_rate(bytes_per_second: u64) -> registry::Options {
     registry::Options {
         blob_rate: NonZeroU64::new(bytes_per_second),
@@ -79,7 +80,7 @@ pub(crate) fn at_rate(bytes_per_second: u64) -> registry::Options {
     }
 }
 
-/// Whom a private registry lets in, if the password is the right one.
+/// The credentials of a private registry's user, with the given password.
 pub(crate) fn puller(password: &str) -> Credentials {
     Credentials {
         user: "puller".to_owned(),
@@ -87,7 +88,7 @@ pub(crate) fn puller(password: &str) -> Credentials {
     }
 }
 
-/// A registry that asks everybody for the credentials of the [`puller`] whose password is `right`.
+/// Options for a registry that requires [`puller`] with the password `right`.
 pub(crate) fn private() -> registry::Options {
     registry::Options {
         credentials: Some(puller("right")),
@@ -95,12 +96,12 @@ pub(crate) fn private() -> registry::Options {
     }
 }
 
-/// All of it, running. It ends when it is dropped.
+/// A running fixture. Everything stops when it is dropped.
 pub(crate) struct Stage {
     pub(crate) cluster: Cluster,
     pub(crate) registry: Registry,
     pub(crate) image: Image,
-    /// Vouches for the registry.
+    /// The CA of the registry's certificate.
     pub(crate) authority: Authority,
     tls: bool,
     piece_bytes: Option<u64>,
@@ -117,7 +118,7 @@ impl Stage {
         stage
     }
 
-    /// Starts everything and waits for nothing.
+    /// Starts everything without waiting.
     pub(crate) async fn start_unready(plan: Plan) -> Self {
         let turn = TURN.lock().await;
         let layers = plan.layers;
@@ -175,14 +176,15 @@ impl Stage {
         self.cluster.ready(READY_MAX).await.unwrap();
     }
 
-    /// Makes an agent the home of every task: seeds come first, and it is the only one.
+    /// Makes an agent the only seed, and thus the home of every task.
     pub(crate) async fn make_home(&mut self, at: usize) {
         self.restart(at, &[], |config| config["node"]["role"] = "seed".into())
             .await;
         self.ready().await;
     }
 
-    /// Starts an agent again with another configuration and more in its environment, and waits for nothing.
+    /// Restarts an agent with a changed configuration and extra environment variables, without
+    /// waiting.
     pub(crate) async fn restart(
         &mut self,
         at: usize,
@@ -195,7 +197,7 @@ impl Stage {
         agent.start_with(environment).unwrap();
     }
 
-    /// Starts all agents again with another configuration, and waits until they count each other.
+    /// Restarts all agents with a changed configuration and waits until they find each other.
     pub(crate) async fn restart_all(&mut self, change: impl Fn(&mut Value)) {
         for at in 0..self.agents().len() {
             self.restart(at, &[], &change).await;
@@ -203,7 +205,7 @@ impl Stage {
         self.ready().await;
     }
 
-    /// A second registry at the same host.
+    /// Starts a second registry on the same host.
     pub(crate) async fn site(
         &self,
         images: &[Image],
@@ -222,7 +224,7 @@ impl Stage {
         .unwrap()
     }
 
-    /// Another server at the registry's host, over plain HTTP.
+    /// Starts a plain HTTP server on the registry's host.
     pub(crate) async fn origin(
         &self,
         handler: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
@@ -238,17 +240,16 @@ impl Stage {
         &self.cluster.agents()[at]
     }
 
-    /// An agent to stop, to kill or to start.
     pub(crate) fn agent_mut(&mut self, at: usize) -> &mut Agent {
         self.cluster.agent_mut(at).unwrap()
     }
 
-    /// The path of a blob of the image.
+    /// Returns the URL path of a blob of the image.
     pub(crate) fn blob_path(&self, digest: &Digest) -> String {
         format!("/v2/{}/blobs/{digest}", self.image.repository())
     }
 
-    /// The path of the image's manifest.
+    /// Returns the URL path of the image's manifest.
     pub(crate) fn manifest_path(&self) -> String {
         format!(
             "/v2/{}/manifests/{}",
@@ -257,7 +258,7 @@ impl Stage {
         )
     }
 
-    /// The way to the registry through the proxy of an agent, as `HTTPS_PROXY` or `HTTP_PROXY` would have it.
+    /// The route to the registry through an agent, as with `HTTPS_PROXY` or `HTTP_PROXY`.
     pub(crate) fn through(&self, at: usize) -> Way {
         let (proxy, to) = (self.agent(at).addresses().proxy, self.registry.address());
         if self.tls {
@@ -271,7 +272,7 @@ impl Stage {
         }
     }
 
-    /// The way to another server through an agent that is told the whole URL.
+    /// The route to another server through an agent, with absolute URLs.
     pub(crate) fn way(&self, at: usize, to: SocketAddr) -> Way {
         Way::Absolute {
             proxy: self.agent(at).addresses().proxy,
@@ -279,17 +280,17 @@ impl Stage {
         }
     }
 
-    /// The way to an agent as the mirror of registries.
+    /// The route to an agent as a registry mirror.
     pub(crate) fn mirror(&self, at: usize) -> Way {
         Way::To(self.agent(at).addresses().proxy, None)
     }
 
-    /// The way to an agent's admin port.
+    /// The route to an agent's admin port.
     pub(crate) fn admin_port(&self, at: usize) -> Way {
         Way::To(self.agent(at).addresses().admin, None)
     }
 
-    /// The way straight to the registry.
+    /// The direct route to the registry.
     pub(crate) fn direct(&self) -> Way {
         Way::To(
             self.registry.address(),
@@ -297,7 +298,7 @@ impl Stage {
         )
     }
 
-    /// A client that pulls through an agent, with the credentials that the registry asks for.
+    /// Returns a client that pulls through an agent with the registry's credentials.
     pub(crate) fn client(&self, at: usize) -> Client {
         let tls = self.tls.then(|| self.agent(at).tls());
         let client =
@@ -308,7 +309,7 @@ impl Stage {
         }
     }
 
-    /// Gets a blob of the image through an agent; what comes must be right.
+    /// Fetches a blob of the image through an agent and verifies it.
     pub(crate) async fn get(&self, at: usize, blob: &Blob) {
         let reply = wire::get(&self.through(at), &self.blob_path(&blob.digest()), &[]).await;
         assert_eq!(reply.status, StatusCode::OK, "{}", self.logs());
@@ -318,7 +319,7 @@ impl Stage {
         );
     }
 
-    /// What the registry has sent of a blob.
+    /// Returns the registry's statistics for a blob.
     pub(crate) fn sent(&self, blob: &Blob) -> BlobStats {
         self.registry.stats().blobs[&blob.digest()].clone()
     }
@@ -334,7 +335,7 @@ impl Stage {
             .await
     }
 
-    /// Pulls the image through some agents at once, which must succeed.
+    /// Pulls the image through several agents at once and asserts success.
     pub(crate) async fn pull(&self, agents: impl IntoIterator<Item = usize>) {
         let pulls = agents
             .into_iter()
@@ -352,12 +353,12 @@ impl Stage {
         }
     }
 
-    /// Pulls the image through all agents at once, which must succeed.
+    /// Pulls the image through all agents at once and asserts success.
     pub(crate) async fn pull_all(&self) {
         self.pull(0..self.agents().len()).await;
     }
 
-    /// What the registry sent, once no pull is left.
+    /// Waits for all pulls to end and returns the registry's statistics.
     pub(crate) async fn settled(&self) -> Stats {
         wait::until("no pull is left", async || {
             self.sum("darter_active_tasks").await == 0
@@ -366,10 +367,10 @@ impl Stage {
         self.registry.stats()
     }
 
-    /// What the registry sent, which must be the image once.
+    /// Asserts that the registry sent the image once, and returns its statistics.
     ///
-    /// On a machine that is busy with other work a home may look silent to a reader, who then fetches a piece by itself or
-    /// turns to another home. The agents count the first; both together are forgiven up to what the design allows.
+    /// On a busy machine a home may seem silent. A reader then fetches a piece itself, which counts
+    /// as a fallback, or switches to another home. Both are tolerated up to the design's limit.
     pub(crate) async fn sent_once(&self) -> Stats {
         let stats = self.settled().await;
         let fallbacks = self.sum("darter_fallbacks_total").await;
@@ -393,7 +394,7 @@ impl Stage {
             self.logs()
         );
         assert_eq!(stats.blob_bytes() - repeated, self.image.blob_bytes());
-        // What was cut off was sent, and not read.
+        // An aborted response has bytes that were sent but never read.
         let read = self.sum("darter_registry_received_bytes_total").await;
         assert!(
             repeated > 0 || read == stats.blob_bytes(),
@@ -403,7 +404,7 @@ impl Stage {
         stats
     }
 
-    /// How the agents cut a blob.
+    /// Returns the piece layout that the agents use for a blob.
     pub(crate) fn geometry(&self, blob: &Blob) -> Geometry {
         let size = self.piece_bytes.map_or_else(
             || PieceSizeRule::Auto.piece_size(blob.length()),
@@ -412,7 +413,7 @@ impl Stage {
         Geometry::new(blob.length(), size).unwrap()
     }
 
-    /// The last lines of every agent's log.
+    /// Returns the last lines of every agent's log.
     pub(crate) fn logs(&self) -> String {
         self.agents()
             .iter()
@@ -420,7 +421,7 @@ impl Stage {
             .collect()
     }
 
-    /// A counter or gauge over all running agents, whatever its labels.
+    /// Sums a counter or gauge over all running agents and all labels.
     pub(crate) async fn sum(&self, name: &str) -> u64 {
         let running = self
             .agents()
@@ -433,7 +434,7 @@ impl Stage {
     }
 }
 
-/// The bytes of each piece of a blob, in order.
+/// Returns the byte range of each piece, in order.
 pub(crate) fn pieces(cut: Geometry) -> Vec<Range<u64>> {
     let piece = |at| {
         cut.offset(PieceIndex(at))

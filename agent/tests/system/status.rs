@@ -1,4 +1,4 @@
-//! What a running agent tells people: `darter status`, `peers`, `tasks`, `why`.
+//! The output of `darter status`, `peers`, `tasks` and `why`.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
@@ -115,13 +115,13 @@ async fn a_person_hears_whether_it_works_and_why_the_registry_was_asked() {
         row(&tasks).contains("100 %") && row(&tasks).ends_with(&name),
         "{tasks}"
     );
-    // From a node that has nothing of it.
+    // Query a node that has no piece of the layer.
     wait::until("the third agent knows who has the layer", async || {
         let row = row(&said(&stage, 2, &["tasks"]).await);
         row.contains(" 0 %") && row.ends_with(" 2")
     })
     .await;
-    // Names may go on in the next line of a terminal.
+    // Only image names may wrap in a terminal.
     let tasks = tasks
         .lines()
         .map(|line| line.strip_suffix(&name).unwrap_or(line));
@@ -133,7 +133,7 @@ async fn a_person_hears_whether_it_works_and_why_the_registry_was_asked() {
         "{peers}"
     );
 
-    // Behind `| head`, nobody reads to the end.
+    // A closed pipe, as with `| head`, is not an error.
     for words in [
         &["status"][..],
         &["peers"],
@@ -200,7 +200,7 @@ async fn a_person_hears_why_a_pull_gained_nothing() {
         "{why}"
     );
 
-    // Nobody vouches for the registry any more.
+    // Remove the registry's CA.
     stage
         .restart(0, &[], |config| {
             for registry in config["registries"].as_object_mut().unwrap().values_mut() {
@@ -282,7 +282,7 @@ async fn where_there_is_a_token_commands_show_it_and_others_are_told_nothing() {
             "{says}"
         );
         said(&stage, 0, &[&words[..], &["--token-file", file]].concat()).await;
-        // Whoever may read the agent's own configuration does not have to name the file.
+        // A user who can read the agent's configuration does not need `--token-file`.
         let mut command = command(program());
         command
             .args(words)
@@ -300,7 +300,7 @@ async fn where_there_is_a_token_commands_show_it_and_others_are_told_nothing() {
     }
 }
 
-/// A URL may have any character in it, and whoever asks for it chooses which.
+/// A client can put any character into a URL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_of_others_do_nothing_to_a_terminal() {
     let overrides =

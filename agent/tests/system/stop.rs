@@ -1,4 +1,4 @@
-//! Row 114: an agent that is told to stop finishes what it gives to others, hands over what it was to fetch, and ends.
+//! Row 114: on a stop signal, an agent finishes its uploads, hands over its leases and exits.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use crate::stage::{MIB, Plan, Stage, at_rate, log, signal};
 use crate::wait;
 use crate::wire;
 
-/// How soon the others know that an agent leaves.
+/// Time limit for the other members to notice that an agent is leaving.
 const LEFT_WITHIN: Duration = Duration::from_secs(2);
 
-/// How long an agent may take to end.
+/// Time limit for an agent to exit.
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
 
-/// How soon somebody else may fetch what a leaver was fetching: well before the leaver's last client is cut off, and before
-/// the lease of a fetcher lapses that is alive.
+/// Time limit for a stopping agent's lease to become free. It is well below both the drain time and
+/// the expiry of a live fetcher's lease.
 const FREE_WITHIN: Duration = Duration::from_secs(2);
 
-/// The largest there is: far more than the windows of a stream hold, so that an unread piece keeps its upload waiting.
+/// The largest piece size. It far exceeds a stream's window, so an unread piece blocks its upload.
 const PIECE_BYTES: u64 = 16 * MIB;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -65,7 +65,8 @@ async fn stopped_while_giving(reads: bool) {
     tokio::time::timeout(left, reader.sees_leave(giver.id))
         .await
         .expect("the others know that it leaves");
-    // Read on only when nothing else keeps the agent: its farewells are over, and its admin port closes with its uploads.
+    // Resume reading once only uploads keep the agent alive: it has signed off and closed its admin
+    // port.
     wait::until("only uploads are waited for", async || {
         TcpStream::connect(admin).await.is_err()
     })
@@ -79,7 +80,7 @@ async fn stopped_while_giving(reads: bool) {
             "the piece has come as a whole"
         );
     }
-    // Waiting for it is what makes it no zombie; its own deadline is no shorter than this test's.
+    // `stop` reaps the process. Its deadline is no shorter than this test's.
     stage.agent_mut(0).stop().await;
     assert!(told.elapsed() < ENDED_WITHIN, "{:?}", told.elapsed());
     assert!(
@@ -95,10 +96,11 @@ async fn stopped_while_giving(reads: bool) {
     }
 }
 
-/// The fetcher still has a client, so it lives for some seconds more: nobody waits for its lease to lapse.
+/// The fetcher lives a few more seconds for its client, but its lease does not have to expire
+/// first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leavers_lease_is_free_at_once() {
-    // One piece, and a registry that takes a minute for it.
+    // One piece, which takes the registry a minute.
     let (registry, piece_bytes) = (at_rate(PIECE_BYTES / 60), Some(PIECE_BYTES));
     let plan = Plan {
         agents: 2,
@@ -115,7 +117,7 @@ async fn a_leavers_lease_is_free_at_once() {
 
     let other = Member::join(&stage, 0).await;
     let (way, path) = (stage.through(1), stage.blob_path(&blob.digest()));
-    // The answer's head comes only with the first piece, or not at all.
+    // The response head arrives with the first piece, or never.
     let client = tokio::spawn(async move { wire::get(&way, &path, &[]).await.status });
     wait::until("the fetcher fetches", async || {
         stage.sent(&blob).body_bytes > 0

@@ -1,4 +1,4 @@
-//! With `tag_ttl` a registry is asked for a tag once by all agents together, and is not missed while it is down.
+//! With `tag_ttl`, the cluster resolves a tag once and keeps serving it during a registry outage.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const AGENTS: usize = 4;
 const TAG: &str = "/v2/team/app/manifests/latest";
 const ALICE: [(&str, &str); 2] = [("authorization", "Basic alice"), ("accept", MANIFEST_TYPE)];
 
-/// Agents, and a registry that lets alice in. What a tag means there is known for an hour.
+/// Starts agents and a registry that authorizes alice. Its tags are cached for an hour.
 async fn start(agents: usize) -> (Stage, Origin) {
     let mut stage = Stage::start(Plan {
         agents,
@@ -49,7 +49,7 @@ async fn start(agents: usize) -> (Stage, Origin) {
     (stage, registry)
 }
 
-/// Has a tag mean another image; gives the image's manifest.
+/// Pushes a new image under a tag and returns its manifest.
 async fn push(way: &Way, tag: &str, number: &str) -> Bytes {
     let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "layers": [], "annotations": {"n": number}});
     let manifest = Bytes::from(manifest.to_string());
@@ -59,7 +59,7 @@ async fn push(way: &Way, tag: &str, number: &str) -> Bytes {
     manifest
 }
 
-/// How often the registry was asked with this method for the tag, or for manifests by digest.
+/// Counts the registry's requests with this method, either for the tag or for manifests by digest.
 fn asked(registry: &Origin, method: &str, tag: bool) -> usize {
     registry
         .seen()
@@ -117,7 +117,7 @@ async fn a_cluster_asks_for_a_tag_once_and_has_it_while_the_registry_is_down() {
         2 * AGENTS as u64 - 1
     );
 
-    // It gives nobody what the registry would not, and a push through one agent is seen through all.
+    // The cache does not bypass authorization, and a push through one agent is visible through all.
     for at in 0..AGENTS {
         let refused = wire::get(&stage.way(at, to), TAG, &[("accept", MANIFEST_TYPE)]).await;
         assert_eq!(refused.status, StatusCode::UNAUTHORIZED, "{at}");
@@ -136,7 +136,7 @@ async fn a_cluster_asks_for_a_tag_once_and_has_it_while_the_registry_is_down() {
         stage.logs()
     );
 
-    // Also while the agents die one after the other, the tag's homes among them.
+    // The tag survives an outage while the agents, including its homes, die one by one.
     registry.stop().await;
     for dead in 0..AGENTS {
         for at in dead..AGENTS {
@@ -148,7 +148,7 @@ async fn a_cluster_asks_for_a_tag_once_and_has_it_while_the_registry_is_down() {
     }
 }
 
-/// A tag is overwritten past the agents, which cannot know.
+/// The tag is overwritten directly at the registry, so the agents cannot notice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tag_is_asked_for_anew_where_a_client_or_an_operator_says_so() {
     let (stage, registry) = start(3).await;
@@ -177,7 +177,7 @@ async fn a_tag_is_asked_for_anew_where_a_client_or_an_operator_says_so() {
     }
 }
 
-/// A member may be home of a tag and say nothing of it. Then its asker is home of the tag itself for a while.
+/// A tag's home may ignore tag calls. The caller then acts as the tag's home for a while.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn where_the_home_of_a_tag_does_not_answer_the_registry_is_asked_once() {
     let (stage, registry) = start(1).await;
@@ -202,7 +202,7 @@ async fn where_the_home_of_a_tag_does_not_answer_the_registry_is_asked_once() {
             }
         },
     );
-    // Of two members each is home of about every other tag.
+    // Each of the two members is the home of about half of all tags.
     let origin = format!("http://{}", registry.address);
     let is_home =
         |number: &u32| member.is_home(TagId::new(&origin, "team/app", &format!("old-{number}")));

@@ -1,4 +1,4 @@
-//! What a collector of OpenTelemetry's hears of a pull (row 127).
+//! The traces that an OpenTelemetry collector receives for a pull (row 127).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::wait;
 
 const PORT: u16 = 4318;
 
-/// All spans so far, with the name of the node that sent each.
+/// Returns all spans so far, each with the name of its node.
 fn spans(collector: &Origin) -> Vec<(String, Value)> {
     let mut spans = Vec::new();
     for seen in collector.seen() {
@@ -41,7 +41,7 @@ async fn one_trace_follows_a_pull_across_agents() {
         ..Plan::default()
     })
     .await;
-    // What there was to say before there was a collector is lost, and nothing waits for it.
+    // Spans from before the collector starts are lost, and the pull does not wait for them.
     stage.pull([0]).await;
     let address = format!("{}:{PORT}", stage.subnet.registry());
     let collector = Origin::start_at(&address, None, |_| Reply::Say(reply(200, &[], b"{}"))).await;

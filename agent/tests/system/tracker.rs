@@ -1,5 +1,5 @@
-//! The tracker over real sockets keeps the same promises as the one in memory, whichever member is the home (rows 1 to
-//! 4 and 7).
+//! The tracker on real sockets passes the in-memory tracker's conformance suite, with each member
+//! as the home (rows 1 to 4 and 7).
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::member::Member;
 use crate::wait::PATIENCE;
 
-/// The parts of an agent that a tracker call goes through, wired as the agent wires them.
+/// The components that handle a tracker call, wired as in the agent.
 struct Node {
     member: Member,
     uploads: JoinHandle<()>,
@@ -94,7 +94,7 @@ async fn the_gossip_tracker_conforms() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_gossip_tracker_conforms_over_tcp() {
-    // The last has no TCP.
+    // The last member has no TCP.
     conforms([Mode::Tcp, Mode::Tcp, Mode::Quic]).await;
 }
 
@@ -121,7 +121,7 @@ async fn conforms(modes: [Mode; 3]) {
             .expect("it ends");
         assert_eq!(outcome, Ok(()), "with member {salt} as the home");
     }
-    // A member that is gone is an error, not a wait.
+    // A call to a member that has left fails instead of hanging.
     let [_, _, gone] = nodes;
     subjects.home = gone.member.id;
     gone.stop().await;

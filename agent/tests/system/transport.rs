@@ -1,4 +1,4 @@
-//! Which transport pieces take, as `peer.transport` says and as the other side allows.
+//! The choice of transport for pieces, given `peer.transport` on both sides.
 
 use serde_json::json;
 
@@ -15,7 +15,7 @@ fn plan() -> Plan {
     }
 }
 
-/// Pieces over both transports, of all agents, after a cold pull by all of them.
+/// Runs a cold pull on all agents and returns the bytes received over TCP and over QUIC.
 async fn cold(stage: &Stage) -> (u64, u64) {
     stage.pull_all().await;
     assert_eq!(stage.sum("darter_peer_wrong_bytes_total").await, 0);
@@ -31,7 +31,7 @@ async fn cold(stage: &Stage) -> (u64, u64) {
 async fn pieces_go_over_tcp_by_themselves() {
     let stage = Stage::start(plan()).await;
     let (tcp, quic) = cold(&stage).await;
-    // What does not is what was asked for before the first handshake was over.
+    // Only pieces requested before the first handshake finishes use QUIC.
     assert!(tcp > quic, "{tcp} over TCP, {quic} over QUIC");
     assert!(stage.sum("darter_tcp_connections").await > 0);
 }

@@ -1,5 +1,5 @@
-//! Registries as they are (rows 22 to 35): whatever one does, a client gets the right bytes or a clear error, and nothing
-//! wrong is in any cache, so that everything is right as soon as the registry is.
+//! Misbehaving registries (rows 22 to 35). A client always receives the right bytes or a clear
+//! error. Nothing wrong is cached, so pulls succeed as soon as the registry recovers.
 
 mod cases;
 mod registry;
@@ -18,17 +18,17 @@ use crate::wire::{self, Way};
 use cases::{CASES, Outcome};
 use registry::{Repository, Unruly};
 
-/// What came of one request.
+/// The result of one request.
 #[derive(Debug, PartialEq, Eq)]
 enum Came {
     Right,
-    /// An answer other than 200.
+    /// A status other than 200.
     Status(u16),
-    /// Cut before its end.
+    /// The body was truncated.
     Cut,
-    /// A success that the client may take for the blob.
+    /// A successful response with wrong bytes, which the client could mistake for the blob.
     Wrong(usize),
-    /// Under a `Content-Encoding` that the client did not ask for.
+    /// The body has a `Content-Encoding` that the client did not request.
     Encoded,
 }
 
@@ -60,7 +60,7 @@ async fn whatever_a_registry_does_nothing_wrong_is_kept_or_passed_for_right() {
     .await
     .concat();
     assert!(faults.is_empty(), "{}\n{}", faults.join("\n"), stage.logs());
-    // What the object store needs not know it was not told.
+    // The object store never sees the registry's credentials.
     let stored = unruly.storage.seen();
     assert!(
         !stored.is_empty()
@@ -81,7 +81,7 @@ async fn whatever_a_registry_does_nothing_wrong_is_kept_or_passed_for_right() {
     .await;
 }
 
-/// Two agents that take whatever listens at the registry's address for a registry that speaks plain HTTP.
+/// Starts two agents that treat every server on the registry's host as a plain HTTP registry.
 pub(crate) async fn stage() -> Stage {
     let plain = json!({"insecure_http": true});
     let overrides = json!({"registries": {"{host}": plain, "localhost": plain}});
@@ -94,8 +94,8 @@ pub(crate) async fn stage() -> Stage {
     .await
 }
 
-/// Pulls a blob through both agents at once, one of which was shown a manifest before, and again when the registry has
-/// been mended. Returns what was not as it should be.
+/// Pulls a blob through both agents at once, one of which has seen the manifest, and again after
+/// the registry is fixed. Returns the failures.
 async fn run(stage: &Stage, unruly: &Unruly, repository: &Repository) -> Vec<String> {
     let (started, case) = (tokio::time::Instant::now(), repository.case);
     let [first, second] = [0, 1].map(|at| stage.way(at, unruly.registry.address));
@@ -137,7 +137,7 @@ async fn run(stage: &Stage, unruly: &Unruly, repository: &Repository) -> Vec<Str
     }
     repository.mend();
     for way in [&first, &second] {
-        // A registry's no, or its wish to be left alone, is kept for some seconds.
+        // A refusal or a backoff is cached for a few seconds.
         wait::until(case.name, async || {
             pull(repository, way).await == Came::Right
         })
@@ -167,7 +167,7 @@ async fn pull(repository: &Repository, way: &Way) -> Came {
     }
 }
 
-/// Hashes every blob of a cache; how many there are.
+/// Verifies the digest of every blob in a cache and returns their number.
 pub(crate) fn checked(directory: &Path) -> usize {
     let mut count = 0;
     for entry in std::fs::read_dir(directory).unwrap() {
@@ -176,7 +176,7 @@ pub(crate) fn checked(directory: &Path) -> usize {
             count += checked(&path);
             continue;
         }
-        // What is known of its pieces.
+        // Skip piece metadata.
         if path.extension().is_some() {
             continue;
         }

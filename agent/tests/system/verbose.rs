@@ -1,4 +1,4 @@
-//! What an agent says of itself when something is amiss that no client notices.
+//! An agent's reports about problems that clients do not notice.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::alone::without_secret;
 use crate::stage::{MIB, Plan, Stage, admin, ask, log, metric};
 use crate::wait;
 
-/// What `/readyz?verbose` says of one thing; the agent is ready whatever it is.
+/// Returns one check's line from `/readyz?verbose`. The agent is ready even if the check fails.
 async fn line(stage: &Stage, name: &str) -> String {
     let (status, text) = admin(stage.agent(0), "/readyz?verbose").await.unwrap();
     assert_eq!(status, 200, "{text}");
@@ -113,7 +113,7 @@ async fn a_cache_without_room_is_told() {
     );
 }
 
-/// One rule that says `direct` leaves all else to the registries as well.
+/// With only a `direct` rule, unmatched requests bypass the swarm too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_that_no_rule_sends_through_the_swarm_are_told_once() {
     let overrides = json!({"rules": [{"regex": "//other\\.example/", "direct": true}]});
@@ -181,7 +181,7 @@ async fn a_runtime_that_never_asks_is_told() {
     );
 }
 
-/// It is not mounted yet, say, or answers with errors.
+/// For example, the disk is not mounted yet or returns errors.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cache_without_a_disk_is_told_and_stops_nobody() {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -201,7 +201,7 @@ async fn a_cache_without_a_disk_is_told_and_stops_nobody() {
     );
 }
 
-/// Clients get their image, and nobody else has any part in it.
+/// Clients get their image through a blind tunnel, without the swarm.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_that_is_not_hijacked_is_told_once() {
     let overrides = json!({"hijack": {"hosts": ["elsewhere.example.org"]}});
@@ -213,7 +213,7 @@ async fn a_registry_that_is_not_hijacked_is_told_once() {
     })
     .await;
     let host = stage.registry.address().to_string();
-    // Who trusts the registry alone would not take the agent for it.
+    // This client trusts only the registry, so it would reject a hijacked connection.
     let client = Client {
         tls: Some(stage.authority.client().unwrap()),
         ..stage.client(0)
@@ -232,7 +232,7 @@ async fn a_registry_that_is_not_hijacked_is_told_once() {
     );
     let line = format!("{host} is tunnelled unread, past the swarm: it is not in hijack.hosts");
     assert_eq!(log(stage.agent(0)).matches(&line).count(), 1);
-    // The last words of TLS may come after the last byte of the image.
+    // The TLS shutdown may follow the last byte of the image.
     wait::until("both counts agree", async || {
         let hosts: BTreeMap<String, u64> = ask(stage.agent(0), "/api/v1/tunnels").await;
         assert!(hosts[&host] > 2 * stage.image.blob_bytes(), "{hosts:?}");

@@ -1,16 +1,16 @@
-//! Waiting for what must happen, never for time to pass.
+//! Polling with a deadline, instead of fixed sleeps.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How often is asked. All questions are local.
+/// The polling interval. All checks are local.
 const ASK_EVERY: Duration = Duration::from_millis(20);
 
-/// Most things take milliseconds. A machine that is busy with other work may take this long.
+/// The default deadline. Most conditions take milliseconds, but a busy machine can be this slow.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Asks until there is an answer; fails the test after `within`, saying `what` did not happen.
+/// Polls until `ask` returns a value. Panics after `within`, naming `what` did not happen.
 pub(crate) async fn within<T>(
     within: Duration,
     what: &str,

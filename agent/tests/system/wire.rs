@@ -1,6 +1,7 @@
-//! HTTP as a test wants it: one request per connection, by any way, with the body as it comes.
+//! An HTTP client for tests: one request per connection, by any route, with a streamed body.
 //!
-//! The demonstration's client checks digests; this one shows status, headers, bytes and where they stopped.
+//! Unlike the demo client, which checks digests, it exposes the status, headers, bytes and
+//! truncation.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,38 +16,38 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// Longer than anything takes that works.
+/// A timeout that no working request reaches.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The longest head of an answer to CONNECT.
+/// Size limit for the head of a CONNECT response.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// How a request gets to its registry.
+/// The route that a request takes to its registry.
 #[derive(Clone)]
 pub(crate) enum Way {
-    /// Straight there, or to a mirror that is spoken to as if it were the registry. HTTPS where something is trusted.
+    /// Directly to a registry or a mirror. Uses HTTPS if there is a TLS configuration.
     To(SocketAddr, Option<Arc<rustls::ClientConfig>>),
-    /// Through a proxy, by CONNECT, then TLS.
+    /// Through a proxy, with CONNECT and then TLS.
     Tunnel {
         proxy: SocketAddr,
         to: SocketAddr,
         tls: Arc<rustls::ClientConfig>,
     },
-    /// Through a proxy that is given the whole URL.
+    /// Through a proxy, with an absolute URL.
     Absolute { proxy: SocketAddr, to: SocketAddr },
 }
 
-/// An answer whose body is still coming.
+/// A response whose body has not been read yet.
 pub(crate) struct Reply {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     body: Incoming,
-    /// The certificate that the server showed, in DER, where there was TLS.
+    /// The server's certificate in DER, if the connection used TLS.
     pub(crate) certificate: Option<Vec<u8>>,
     _connection: http::Extensions,
 }
 
-/// A body that has ended, one way or the other.
+/// A body that has either completed or broken off.
 pub(crate) struct Ended {
     pub(crate) bytes: Bytes,
     /// Whether the connection broke before the end of the body.
@@ -56,12 +57,12 @@ pub(crate) struct Ended {
 trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// A GET.
+/// Sends a GET.
 pub(crate) async fn get(way: &Way, path: &str, headers: &[(&'static str, &str)]) -> Reply {
     send(way, Method::GET, path, headers).await
 }
 
-/// The `Authorization` that a token server gives for another.
+/// Exchanges an `Authorization` value for a bearer token at a token server.
 pub(crate) async fn token(way: &Way, path: &str, authorization: &str) -> String {
     let answer = get(way, path, &[("authorization", authorization)])
         .await
@@ -71,7 +72,7 @@ pub(crate) async fn token(way: &Way, path: &str, authorization: &str) -> String 
     format!("Bearer {}", answer["token"].as_str().unwrap())
 }
 
-/// Any request without a body.
+/// Sends a request without a body.
 pub(crate) async fn send(
     way: &Way,
     method: Method,
@@ -81,7 +82,7 @@ pub(crate) async fn send(
     send_body(way, method, path, headers, Bytes::new()).await
 }
 
-/// Any request.
+/// Sends a request with a body.
 pub(crate) async fn send_body(
     way: &Way,
     method: Method,
@@ -92,7 +93,7 @@ pub(crate) async fn send_body(
     try_send(way, method, path, headers, body).await.unwrap()
 }
 
-/// Any request; an error if the connection ends before an answer begins.
+/// Sends a request. Fails if the connection ends before the response starts.
 pub(crate) async fn try_send(
     way: &Way,
     method: Method,
@@ -110,7 +111,7 @@ pub(crate) async fn try_send(
                 .headers_mut()
                 .append(*name, HeaderValue::try_from(*value).unwrap());
         }
-        // Whoever says another host means it.
+        // Keep a `Host` header that the caller set.
         request
             .headers_mut()
             .entry(http::header::HOST)
@@ -182,13 +183,13 @@ async fn secure(
     (Box::new(stream), shown)
 }
 
-/// Asks a proxy for a way to `to`; what it answered, and the connection.
+/// Sends CONNECT for `to` and returns the status and the connection.
 pub(crate) async fn tunnel(proxy: SocketAddr, to: &str) -> (StatusCode, TcpStream) {
     let mut stream = tcp(proxy).await;
     (ask_tunnel(&mut stream, to).await, stream)
 }
 
-/// The same on a connection that there is already.
+/// Sends CONNECT on an existing connection.
 pub(crate) async fn ask_tunnel(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     to: &str,
@@ -197,7 +198,7 @@ pub(crate) async fn ask_tunnel(
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
     while !answer.ends_with(b"\r\n\r\n") && answer.len() < HEAD_BYTES_MAX {
-        // Byte by byte: what follows the head belongs to somebody else.
+        // Read byte by byte, because anything after the head belongs to the tunnel.
         answer.push(stream.read_u8().await.unwrap());
     }
     std::str::from_utf8(&answer)
@@ -210,14 +211,14 @@ pub(crate) async fn ask_tunnel(
 }
 
 impl Reply {
-    /// A header's text; empty if it is missing.
+    /// Returns a header's value, or an empty string if it is missing.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers
             .get(name)
             .map_or("", |value| value.to_str().unwrap())
     }
 
-    /// The next bytes; `None` at the end, an error where the connection broke.
+    /// Returns the next bytes, `None` at the end, or an error if the connection broke.
     pub(crate) async fn next(&mut self) -> Option<Result<Bytes, hyper::Error>> {
         loop {
             let frame = tokio::time::timeout(STALL_MAX, self.body.frame())
@@ -231,7 +232,7 @@ impl Reply {
         }
     }
 
-    /// Everything up to the end or the break.
+    /// Reads until the body ends or the connection breaks.
     pub(crate) async fn end(mut self) -> Ended {
         let mut bytes = BytesMut::new();
         loop {
@@ -253,7 +254,7 @@ impl Reply {
         }
     }
 
-    /// The same for a client that gives up after `patience` without a byte, which is a break too.
+    /// Like `end`, but gives up after `patience` without a byte, which counts as a break.
     pub(crate) async fn end_or_leave(mut self, patience: Duration) -> Ended {
         let mut bytes = BytesMut::new();
         loop {
@@ -275,7 +276,7 @@ impl Reply {
         }
     }
 
-    /// The whole body, which must not be cut.
+    /// Reads the whole body and asserts that it is complete.
     pub(crate) async fn whole(self) -> Bytes {
         let ended = self.end().await;
         assert!(!ended.cut, "cut after {} bytes", ended.bytes.len());

@@ -1,4 +1,4 @@
-//! What the benchmark is asked for.
+//! The benchmark's command line.
 
 use std::path::PathBuf;
 
@@ -12,26 +12,26 @@ use crate::inside::Inside;
 use crate::lab::command::{absolute, beside};
 use crate::lab::netns::CONGESTION;
 
-/// Nodes that a run may have: a router of the lab has 254 ports, and one is the registry's.
+/// Node limit. A lab router has 254 ports, and the registry uses one.
 const NODES_MAX: u64 = 250;
 
-/// The largest rate of a link, in Mb/s; no machine shapes more for several nodes.
+/// Link rate limit in Mb/s. No machine can shape more for several nodes.
 const RATE_MAX: i64 = 10_000;
 
-/// The longest that starts may be apart, in milliseconds.
+/// Limit on the spread of start times, in milliseconds.
 const SPREAD_MAX: u64 = 60_000;
 
-/// The most layers of an image, as docker has it.
+/// Docker's limit on the layers of an image.
 const LAYERS_MAX: usize = 127;
 
-/// The largest layer: images are made in memory.
+/// Layer size limit. Images are built in memory.
 const LAYER_BYTES_MAX: usize = 4 << 30;
 
-/// The fewest nodes with which there is somebody left once two are killed or slow.
+/// Minimum number of nodes for modes that kill or slow down two of them.
 const NODES_MIN_OF_TWO: usize = 4;
 
-/// How fast rollouts are, against the bound that links set and against others on the same links. Runs as root, and prints one
-/// JSON line per run
+/// Measure rollouts against the bound set by the links and against other tools. Needs root and
+/// prints one JSON line per run
 #[derive(Debug, Parser)]
 #[command(
     name = "bench",
@@ -47,14 +47,14 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// One node on links that hold nobody back; one JSON line per measurement
+    /// Measure one node on unlimited links; prints one JSON line per measurement
     Fast {
         #[arg(default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
         runs: u32,
-        /// All of them unless told
+        /// Stages to run; all by default
         stages: Vec<Stage>,
     },
-    /// What the links cost by themselves
+    /// Measure the CPU cost of the links alone
     Links {
         #[arg(default_value_t = 100, value_parser = value_parser!(u32).range(1..=RATE_MAX))]
         mbps: u32,
@@ -65,83 +65,84 @@ pub(crate) enum Command {
     Inside(Inside),
 }
 
-/// Rollouts.
+/// Settings for rollouts.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) mode: Mode,
-    /// Nodes that pull
+    /// Number of nodes that pull
     #[arg(long, default_value = "16", default_value_if("mode", "single", "1"))]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=NODES_MAX))]
     pub(crate) nodes: usize,
-    /// Every node's link, in each direction
+    /// Link rate of every node, in each direction
     #[arg(long, value_name = "MBPS", default_value_t = 100, value_parser = value_parser!(u32).range(1..=RATE_MAX))]
     pub(crate) rate: u32,
-    /// The registry's link
+    /// Link rate of the registry
     #[arg(long, value_name = "MBPS", default_value_t = 100, value_parser = value_parser!(u32).range(1..=RATE_MAX))]
     pub(crate) registry_rate: u32,
-    /// What everybody's TCP regulates its rate by: cubic, bbr, or what else the kernel has
+    /// TCP congestion control for all hosts: cubic, bbr, or any other that the kernel has
     #[arg(long, value_name = "NAME", default_value = CONGESTION)]
     pub(crate) congestion: String,
-    /// Sizes of the layers, as 8x16M, or 40K,2x1M,3M
+    /// Layer sizes, such as 8x16M or 40K,2x1M,3M
     #[arg(long, value_name = "LAYERS", value_parser = layers, default_value = "8x16M")]
     #[arg(default_value_ifs([("mode", "small", "40K,160K,512K,1M,2M,3M"), ("mode", "partial", "10x8M")]))]
     pub(crate) image: LayersBytes,
-    /// Runs of each contestant, which take turns; 5, or in `slow` so many that each node is slow once
+    /// Runs per contestant; by default 5, or in `slow` enough for each node to be slow once
     #[arg(long)]
     runs: Option<usize>,
-    /// Who else runs, of direct, aria2 and rqbit; or none. Unless told, those that are usual for the mode and installed
+    /// Other contestants: any of direct, aria2 and rqbit, or none. Defaults to the mode's usual
+    /// ones, if installed
     #[arg(long, value_name = "LIST", value_parser = contestants)]
     pub(crate) against: Option<Contestants>,
-    /// What the image and who is picked follow from
+    /// Seed for the image and for the choice of nodes
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Clients begin at random moments within so many milliseconds
+    /// Start clients at random times within this many milliseconds
     #[arg(long, value_name = "MS", default_value_t = 0, value_parser = value_parser!(u64).range(..=SPREAD_MAX))]
     pub(crate) spread: u64,
-    /// Nodes that begin together in `rolling`; 4 unless told
+    /// Nodes per wave in `rolling`; 4 by default
     #[arg(long, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub(crate) wave: Option<usize>,
-    /// How often a run is repeated that found the machine busy
+    /// Maximum repeats of a run during which the machine was busy
     #[arg(long, default_value_t = 3)]
     pub(crate) repeats: usize,
-    /// Prints nothing but the JSON lines
+    /// Print only the JSON lines
     #[arg(long)]
     pub(crate) json: bool,
-    /// The agent
+    /// Path of the agent binary
     #[arg(long, value_name = "FILE", default_value_os_t = beside("darter"), value_parser = absolute)]
     pub(crate) darter: PathBuf,
-    /// Where rqbit is, besides PATH
+    /// Directory to search for rqbit, in addition to PATH
     #[arg(long, value_name = "DIR", default_value_os_t = beside("../tools/bin"), value_parser = absolute)]
     pub(crate) tools: PathBuf,
 }
 
-/// Aliases for clap, which takes a `Vec` for an option that is given several times.
+/// Aliases for clap, which treats a literal `Vec` as a repeatable option.
 type LayersBytes = Vec<usize>;
 type Contestants = Vec<Contestant>;
 
-/// What is measured
+/// The scenario to measure
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Mode {
-    /// Nobody has the image, all nodes begin together
+    /// No node has the image, and all start together
     Cold,
-    /// A neighbour has it
+    /// One neighbour has the image
     Warm,
-    /// One node, nobody else
+    /// One node alone
     Single,
-    /// Nodes begin in waves, each when the one before it is done
+    /// Nodes start in waves, each after the previous one has finished
     Rolling,
-    /// Two agents are killed in the middle, one of them a fetcher; beside it the same undisturbed
+    /// Two agents, including a fetcher, are killed mid-pull; compared with an undisturbed run
     Fail,
     /// A small image
     Small,
-    /// Two uplinks have a quarter of the rate, other two in every run
+    /// Two uplinks have a quarter of the rate, a different pair in each run
     Slow,
-    /// All nodes ask for the last layer only, as those that hold the others
+    /// All nodes request only the last layer, as if they had the others
     Partial,
 }
 
 impl Settings {
-    /// An error for what does not go together.
+    /// Rejects incompatible options.
     pub(crate) fn check(&self) -> Result<()> {
         let others = self
             .against
@@ -161,7 +162,7 @@ impl Settings {
             Mode::Rolling if self.spread > 0 => {
                 bail!("--spread does not go with rolling: there, a wave begins together")
             }
-            // Others have no agents to kill, and what they leave unread is not theirs to say.
+            // Other contestants have no agents to kill and cannot report unread bytes.
             Mode::Warm | Mode::Fail | Mode::Partial if others => {
                 bail!("--against does not go with warm, fail and partial: they are about agents")
             }
@@ -170,7 +171,7 @@ impl Settings {
         }
     }
 
-    /// Who else runs.
+    /// Returns the contestants other than darter.
     pub(crate) fn others(&self) -> Contestants {
         self.against.clone().unwrap_or_else(|| match self.mode {
             Mode::Cold | Mode::Rolling => vec![Contestant::Aria2, Contestant::Rqbit],
@@ -188,7 +189,7 @@ impl Settings {
     }
 }
 
-/// What a value is called on the command line.
+/// Returns the command-line name of a value.
 pub(crate) fn name(value: &impl ValueEnum) -> String {
     value
         .to_possible_value()
@@ -196,7 +197,7 @@ pub(crate) fn name(value: &impl ValueEnum) -> String {
         .unwrap_or_default()
 }
 
-/// `8x16M`, `40K,3M`, `2x1M,100`.
+/// Parses layer sizes such as `8x16M`, `40K,3M` or `2x1M,100`.
 fn layers(text: &str) -> Result<LayersBytes, String> {
     let mut all = Vec::new();
     for part in text.split(',') {

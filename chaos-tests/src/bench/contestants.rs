@@ -1,5 +1,5 @@
-//! Who runs: the agents, clients without any, and two BitTorrent programs. Each is a team of daemons that are up before the
-//! start, and a client per node that begins when it is told.
+//! The contestants: agents, direct clients and two BitTorrent programs. Each consists of daemons
+//! that start before the run and one client per node that starts at a given time.
 
 mod swarm;
 
@@ -20,21 +20,21 @@ use crate::lab::command::{Run, installed};
 use crate::lab::world::World;
 use swarm::Swarm;
 
-/// Who runs.
+/// A way to distribute the image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Contestant {
     /// An agent on each node.
     Darter,
-    /// Nothing: clients ask the registry.
+    /// No daemons; clients pull from the registry.
     Direct,
     /// aria2 on each node, with the registry as web seed.
     Aria2,
-    /// rqbit on each node and, since it knows no web seeds, on the registry's host.
+    /// rqbit on each node, and on the registry's host because it lacks web seeds.
     Rqbit,
 }
 
 impl Contestant {
-    /// Where its program is, if it has one; or how to get it.
+    /// Returns the path of the contestant's program, or instructions to install it.
     pub(crate) fn program(self, darter: &Path, tools: &Path) -> Result<PathBuf, String> {
         let beside = tools.join("rqbit");
         match self {
@@ -54,16 +54,16 @@ impl Contestant {
     }
 }
 
-/// A contestant's daemons, up and running: agents, those of a BitTorrent program, or none.
+/// A contestant's running daemons: agents, BitTorrent daemons or none.
 #[derive(Debug)]
 pub(crate) struct Team {
-    /// Of nobody where it is not agents.
+    /// Empty for contestants other than darter.
     pub(crate) cluster: Cluster,
     pub(crate) swarm: Option<Swarm>,
 }
 
 impl Team {
-    /// Starts what has to be there before the start. Links have no limit yet.
+    /// Starts the daemons. The links are not limited yet.
     pub(crate) async fn ready(
         contestant: Contestant,
         program: &Path,
@@ -87,7 +87,8 @@ impl Team {
         Ok(Self { cluster, swarm })
     }
 
-    /// A client of a node that begins at a given moment, or at once. BitTorrent programs get all layers in any case.
+    /// Builds a node's client, which starts at `at` or immediately. BitTorrent programs always
+    /// download all layers.
     pub(crate) fn client(
         &self,
         course: &Course,
@@ -110,7 +111,7 @@ impl Team {
         .client(host)
     }
 
-    /// Processes of the nodes' daemons.
+    /// Returns the process IDs of the nodes' daemons.
     pub(crate) fn pids(&self) -> Result<Vec<Pid>> {
         let agents = self.cluster.agents.iter().map(Agent::pid);
         agents

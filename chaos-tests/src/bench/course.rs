@@ -1,4 +1,4 @@
-//! What all contestants run on: a registry with an image, hosts, links.
+//! The setup that all contestants share: a registry with an image, hosts and links.
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
@@ -11,20 +11,20 @@ use crate::lab::registry::{Access, Registry, Sent};
 use crate::lab::skopeo::{self, Credentials};
 use crate::lab::world::World;
 
-/// What a slow uplink has of the others' rate.
+/// A slow uplink has the normal rate divided by this.
 const SLOW_DIVISOR: u32 = 4;
 
-/// A registry with an image, and hosts that want it.
+/// A registry with an image, and the hosts that pull it.
 #[derive(Debug)]
 pub(crate) struct Course {
-    /// Over plain HTTP, as TLS would be another for each contestant.
+    /// Uses plain HTTP, because each contestant has a different TLS stack.
     pub(crate) registry: Registry,
     pub(crate) hosts: Vec<Host>,
     pub(crate) image: Image,
 }
 
 impl Course {
-    /// Starts the registry, plugs the hosts in, and pushes the image. Links have no limit yet.
+    /// Starts the registry, connects the hosts and pushes the image. The links are not limited yet.
     pub(crate) async fn set(world: &mut World, settings: &Settings) -> Result<Self> {
         let registry = Registry::start(world, Access::Plain).await?;
         let hosts = world.hosts(settings.nodes).await?;
@@ -50,7 +50,7 @@ impl Course {
         })
     }
 
-    /// Limits all links; the uplinks of `slow` to a part of what the others have.
+    /// Limits all links, and gives the nodes in `slow` a slower uplink.
     pub(crate) async fn shape(&self, settings: &Settings, slow: &[usize]) -> Result<()> {
         self.registry.host.limit(settings.registry_rate).await?;
         limit_all(&self.hosts, settings.rate).await?;
@@ -60,7 +60,8 @@ impl Course {
         try_join_all(slow).await.map(drop)
     }
 
-    /// What the registry has sent so far, by its own log and by its host's interface, once it has come to rest.
+    /// Waits until the registry is idle and returns its traffic according to its log and its host's
+    /// interface.
     pub(crate) async fn count(&mut self) -> Result<(Sent, u64)> {
         Ok((
             self.registry.sent().await?,

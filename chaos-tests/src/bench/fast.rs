@@ -1,9 +1,9 @@
-//! One node on links that hold nobody back: what the agent itself costs.
+//! Measures the agent's own overhead with one node on unlimited links.
 //!
-//! Each stage alternates with the fastest that could do the same work: `pull` with curl, tee and openssl straight from the
-//! registry, `cached` with nginx. A run begins with empty caches.
+//! Each stage alternates with the fastest tools that do the same work: curl, tee and openssl in
+//! `pull`, and nginx in `cached`. Each run starts with empty caches.
 //!
-//! Not here: rollouts, which are [`super::play`]'s.
+//! Rollouts are in [`super::play`].
 
 mod cached;
 mod nginx;
@@ -29,54 +29,54 @@ use crate::lab::netns::{CONGESTION, Host};
 use crate::lab::runtime::Route;
 use crate::lab::world::{self, World};
 
-/// A layer that is a stream.
+/// A layer large enough to measure throughput.
 const LAYER_BYTES: usize = 1 << 30;
 
 /// The layers of an image.
 const LAYERS: [usize; 8] = [64 << 20; 8];
 
-/// What comes from the registry that limits its connections.
+/// The layer that comes from the rate-limited registry.
 const LIMITED_BYTES: usize = 512 << 20;
 
-/// A layer that is mostly its first byte.
+/// A layer small enough that latency dominates.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// Agents, of which one has nothing yet when it asks the others.
+/// The number of agents. The last one pulls from all the others.
 const AGENTS: usize = 5;
 
-/// Who is measured, and who does the same work beside it.
+/// The names of the agent and of its baseline.
 const DARTER: &str = "darter";
 const DIRECT: &str = "direct";
 
-/// What is measured, in the order in which one leaves what the next needs
+/// The stages, ordered so that each leaves the cache state that the next needs
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Stage {
-    /// A layer that nobody has
+    /// A layer that no agent has
     Cold,
-    /// The same of an image
+    /// An image that no agent has
     Image,
-    /// The layer, from one peer that has it
+    /// The layer, from one peer
     Peer,
-    /// The layer, from all others
+    /// The layer, from all other agents
     Peers,
     /// The layer, from the agent's own cache
     Cached,
-    /// A layer that nobody has, from a registry that limits each connection
+    /// A layer that no agent has, from a registry that limits each connection
     Limited,
 }
 
-/// Where things are measured.
+/// The setup for the measurements.
 struct Course<'a> {
     world: &'a World,
     registry: Nginx,
     cluster: Cluster,
-    /// Where curl and the others work.
+    /// The host that runs the baseline tools.
     direct: Host,
     files: PathBuf,
     blobs: Blobs,
 }
 
-/// What is pulled.
+/// The blobs to pull.
 struct Blobs {
     layer: Blob,
     image: Vec<Blob>,
@@ -84,11 +84,12 @@ struct Blobs {
     small: Blob,
 }
 
-/// Everything that was printed, for the medians.
+/// All printed lines, kept for the medians.
 #[derive(Default)]
 struct Lines(Vec<Value>);
 
-/// Runs stages, all where none is named. Prints a line per measurement, then medians, then what the agent has over the others.
+/// Runs the given stages, or all. Prints a line per measurement, then the medians and the agent's
+/// ratio to the baseline.
 pub(crate) async fn fast(runs: u32, stages: &[Stage]) -> Result<ExitCode> {
     if let Some(tool) = TOOLS.iter().chain(&[NGINX]).find(|tool| !installed(tool)) {
         bail!("{tool} is not installed");
@@ -230,7 +231,7 @@ impl<'a> Course<'a> {
         }
     }
 
-    /// The same blobs directly, and then through an agent.
+    /// Pulls the same blobs directly and then through an agent.
     async fn pulls(
         &self,
         what: &str,
@@ -298,7 +299,7 @@ impl Lines {
         Ok(())
     }
 
-    /// The medians of each contestant in each stage, and the agent's over the other's.
+    /// Returns each stage's medians per contestant, and the agent's ratio to the baseline.
     fn summary(&self) -> Vec<Value> {
         let mut summary = Vec::new();
         let mut stages: Vec<&Value> = self.0.iter().map(|line| &line["what"]).collect();

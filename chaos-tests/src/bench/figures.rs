@@ -1,31 +1,32 @@
-//! From what was measured to what can be compared.
+//! Turns measurements into comparable figures.
 
 use serde_json::{Map, Value, json};
 
 use crate::lab::netns::seconds;
 use crate::lab::registry::Sent;
 
-/// Share of the cores from which on a run has measured the machine.
+/// Above this CPU utilisation, a run measures the machine rather than the contestant.
 const BUSY_SHARE_MAX: f64 = 0.8;
 
 const GIB: f64 = (1_u64 << 30) as f64;
 const MIB: f64 = (1_u64 << 20) as f64;
 
-/// The rates that bound a rollout, in Mb/s as the links have them.
+/// The link rates that bound a rollout, in Mb/s.
 #[derive(Clone, Debug)]
 pub(crate) struct Links {
-    /// Uplink of who has the image at the beginning: the registry, or a neighbour.
+    /// Uplink of the initial holder: the registry or a neighbour.
     pub(crate) source: f64,
-    /// Downlink of every node that wants it.
+    /// Downlink of every downloading node.
     pub(crate) down: f64,
-    /// Uplink of each of them.
+    /// Uplink of each downloading node.
     pub(crate) ups: Vec<f64>,
 }
 
 impl Links {
-    /// The least time in seconds in which all nodes can have so many bytes, if they begin together: the source has to send
-    /// them once, each node has to receive them, and all uplinks together have to carry a copy per node (Kumar and Ross,
-    /// "Peer-Assisted File Distribution: The Minimum Distribution Time", HotWeb 2006).
+    /// Returns the minimum time in seconds to distribute `bytes` to nodes that start together. The
+    /// source must send one copy, each node must receive one, and all uplinks together must carry
+    /// one per node (Kumar and Ross, "Peer-Assisted File Distribution: The Minimum Distribution
+    /// Time", HotWeb 2006).
     pub(crate) fn fluid_bound(&self, bytes: u64) -> f64 {
         let all = self.source + self.ups.iter().sum::<f64>();
         seconds(
@@ -34,52 +35,53 @@ impl Links {
         )
     }
 
-    /// [`Links::fluid_bound`] counted from the first start, where the last node begins so many seconds after it.
+    /// Returns [`Links::fluid_bound`] adjusted for a last node that starts `last_start` seconds
+    /// after the first.
     pub(crate) fn bound(&self, bytes: u64, last_start: f64) -> f64 {
         self.fluid_bound(bytes)
             .max(last_start + seconds(bytes, self.down))
     }
 }
 
-/// When one client began and ended, in seconds since the first of them began.
+/// One client's times, in seconds since the first client started.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Times {
-    /// When it asked for the manifest, or gave its program the torrent.
+    /// The time at which it requested the manifest or submitted the torrent.
     pub(crate) began: f64,
-    /// When it had the last byte.
+    /// The time at which it received the last byte.
     pub(crate) ended: f64,
-    /// From its request for the first layer to the first byte of it; None where the contestant does not say.
+    /// The time to first byte of the first layer, if the contestant reports it.
     pub(crate) first_byte: Option<f64>,
 }
 
-/// What one run has measured.
+/// The measurements of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Measured {
-    /// Clients that were to finish, in no order.
+    /// The clients that were expected to finish, in no particular order.
     pub(crate) times: Vec<Times>,
-    /// Whether each client's time counts from its own start, and not from that of the first.
+    /// Whether each client's time counts from its own start instead of the first client's.
     pub(crate) from_own_start: bool,
-    /// The least time that it can take; None where there is no such thing.
+    /// The theoretical minimum time, if there is one.
     pub(crate) bound: Option<f64>,
     pub(crate) wanted_bytes: u64,
     pub(crate) sent: Sent,
-    /// What left the registry's host.
+    /// Bytes sent by the registry's host.
     pub(crate) interface_bytes: u64,
     /// CPU seconds of the contestant's daemons.
     pub(crate) cpu: f64,
-    /// Of them, those that the kernel used on their behalf: much of what the lab's links cost is in there.
+    /// The kernel's share of those seconds, which includes much of the cost of the lab's links.
     pub(crate) cpu_kernel: f64,
-    /// The most memory that one of these daemons has used; None where there is none.
+    /// The highest peak memory of any daemon, if there are daemons.
     pub(crate) peak_memory_bytes: Option<u64>,
-    /// Bytes that nodes had from each other; None where the contestant does not say.
+    /// Bytes received from peers, if the contestant reports them.
     pub(crate) peer_bytes: Option<u64>,
-    /// Shares of the cores' time: of the benchmark's processes, and of all processes and the kernel.
+    /// CPU utilisation of the benchmark's processes, and of the whole machine.
     pub(crate) own_share: f64,
     pub(crate) machine_share: f64,
 }
 
 impl Measured {
-    /// As the fields of a run's line.
+    /// Returns the fields of the run's output line.
     pub(crate) fn json(&self) -> Value {
         let base = |times: &Times| {
             if self.from_own_start {
@@ -137,8 +139,8 @@ impl Measured {
     }
 }
 
-/// Who kept the cores so busy that the figures are the machine's: what the benchmark ran, or others, at least in part. Judges
-/// shares of the cores' time: of the benchmark's processes, and of all.
+/// Returns the cause if the CPUs were saturated: the benchmark's own processes, or at least partly
+/// other ones.
 fn busy(own_share: f64, machine_share: f64) -> Option<&'static str> {
     if own_share > BUSY_SHARE_MAX {
         Some("own")
@@ -147,7 +149,7 @@ fn busy(own_share: f64, machine_share: f64) -> Option<&'static str> {
     }
 }
 
-/// The median of each figure that lines of runs have.
+/// Returns the median of each figure across output lines.
 pub(crate) fn medians(lines: &[&Value]) -> Map<String, Value> {
     let Some(keys) = lines.first().and_then(|line| line.as_object()) else {
         return Map::new();
@@ -159,7 +161,7 @@ pub(crate) fn medians(lines: &[&Value]) -> Map<String, Value> {
     figures.collect()
 }
 
-/// The middle, or the mean of the two in the middle; None of nothing.
+/// Returns the median, or `None` for an empty slice.
 pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -172,14 +174,14 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
     Some(f64::midpoint(lower, upper))
 }
 
-/// Puts the keys of one object into another.
+/// Merges the keys of one JSON object into another.
 pub(crate) fn extend(into: &mut Value, from: Value) {
     if let (Some(into), Value::Object(from)) = (into.as_object_mut(), from) {
         into.extend(from);
     }
 }
 
-/// To a tenth of a thousandth: what is behind that is noise, and hard to read.
+/// Rounds to four decimals. Further digits are noise and hard to read.
 pub(crate) fn rounded(value: f64) -> f64 {
     (value * 1e4).round() / 1e4
 }

@@ -1,5 +1,5 @@
-//! The client of aria2 and rqbit: it hands the running daemon of its host a torrent at a given moment and says when the daemon
-//! had all of it. The daemons run before that, as agents do.
+//! The client for aria2 and rqbit. It submits a torrent to its host's daemon at a given time and
+//! reports when the download is complete. Like the agents, the daemons are already running.
 
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
@@ -14,17 +14,17 @@ use tokio::time::sleep;
 use crate::lab::client::http::Body;
 use crate::lab::client::{Pulled, wait_until};
 
-/// Where aria2's interface listens on its host.
+/// The local address of aria2's API.
 pub(crate) const ARIA2_API: &str = "127.0.0.1:6800";
 
-/// Where rqbit's does.
+/// The local address of rqbit's API.
 pub(crate) const RQBIT_API: &str = "127.0.0.1:3030";
 
-/// How often the daemon is asked whether it is done; on average a pull seems half of this longer than it was, which is a
-/// fiftieth of a second for pulls of more than ten.
+/// The polling interval. On average it adds half its length to a pull: 20 ms, for pulls of more
+/// than ten seconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
-/// Whose daemon is asked.
+/// The daemon to talk to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Api {
     Aria2,
@@ -32,7 +32,7 @@ pub(crate) enum Api {
 }
 
 impl Api {
-    /// Adds a torrent; what comes back names it.
+    /// Adds a torrent and returns its ID.
     async fn add(self, torrent: &[u8]) -> Result<String> {
         match self {
             Self::Aria2 => {
@@ -40,7 +40,7 @@ impl Api {
                 Ok(gid.as_str().context("no name of the download")?.to_owned())
             }
             Self::Rqbit => {
-                // Files that are there are looked at and completed: for the seeder that is all of them.
+                // rqbit checks and completes existing files. The seeder already has all of them.
                 let answer = Body::post(RQBIT_API, "/torrents?overwrite=true", torrent)
                     .await?
                     .whole()
@@ -54,7 +54,7 @@ impl Api {
         }
     }
 
-    /// Whether all of it is there.
+    /// Returns whether the download is complete.
     async fn has(self, name: &str) -> Result<bool> {
         match self {
             Self::Aria2 => {
@@ -84,7 +84,7 @@ impl Api {
     }
 }
 
-/// Hands the torrent over, at once or at a given moment, and waits until all of it is there.
+/// Submits the torrent at `at` or immediately, and waits for the download.
 pub(crate) async fn join(api: Api, torrent: &Path, at: Option<SystemTime>) -> Result<Pulled> {
     let torrent = std::fs::read(torrent)?;
     if let Some(at) = at {

@@ -1,5 +1,5 @@
-//! What the benchmark's links cost by themselves: iperf3, which does nothing with the bytes, from each host to the next. What agents
-//! take beyond that is theirs.
+//! Measures the CPU cost of the benchmark's links with iperf3, from each host to the next. iperf3
+//! discards the bytes, so any cost above this is the agents' own.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -17,16 +17,16 @@ use crate::lab::world::{self, World};
 
 const IPERF: &str = "iperf3";
 
-/// As many as the benchmark has unless told otherwise.
+/// The benchmark's default number of nodes.
 const HOSTS: usize = 16;
 
-/// How long bytes flow: CPU time is counted in ticks of 10 ms.
+/// The duration of the transfer. CPU time is counted in 10 ms ticks.
 const SECONDS: u64 = 8;
 
-/// How long a server may take to listen.
+/// Time limit for a server to start listening.
 const START_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Runs it and prints what was seen.
+/// Runs the measurement and prints the result.
 pub(crate) async fn links(rate: u32, streams: u32) -> Result<ExitCode> {
     if !installed(IPERF) {
         bail!("{IPERF} is not installed");
@@ -51,7 +51,7 @@ async fn measure(world: &mut World, rate: u32, streams: u32) -> Result<Value> {
     });
     let _servers = servers.collect::<Result<Vec<_>>>()?;
     for host in &hosts {
-        // Ends with an error until there is a server.
+        // This fails until the server is up.
         let ask = || async { send(host, host, 1, &["--bytes", "1"]).await.is_ok() };
         wait_for(IPERF, START_DEADLINE, ask).await?;
     }
@@ -75,7 +75,7 @@ async fn measure(world: &mut World, rate: u32, streams: u32) -> Result<Value> {
     }))
 }
 
-/// Sends from one host to another; returns the bytes that have come.
+/// Sends from one host to another and returns the bytes received.
 async fn send(from: &Host, to: &Host, streams: u32, much: &[&str]) -> Result<u64> {
     let streams = streams.to_string();
     let run = from

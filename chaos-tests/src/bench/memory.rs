@@ -1,39 +1,39 @@
-//! Memory that the machine has at hand before a run begins.
+//! Pre-faults memory before a run.
 //!
-//! The host of a virtual machine finds a page when the guest first touches it. Where that takes as long as ten copies of the page,
-//! as it was seen to, it is the host that is measured: with whoever happens to run first. What a guest tells its host to be free is
-//! taken back within seconds, so that is not told while the benchmark runs.
+//! A hypervisor maps a page when the guest first touches it, which can cost as much as copying the
+//! page ten times. The first contestant would pay for that. The hypervisor also reclaims reported
+//! free pages within seconds, so free page reporting is disabled during the benchmark.
 
 use std::fs;
 use std::hint::black_box;
 
 use anyhow::{Context as _, Result};
 
-/// What a run takes, over the bytes that its nodes write: the files, and as much again for sockets and processes.
+/// Memory per byte that the nodes write: the files, and as much again for sockets and processes.
 const SHARE: u64 = 2;
 
-/// What is left of the available memory for everything else.
+/// Only the available memory divided by this is touched. The rest is left for other uses.
 const LEFT_DIVISOR: u64 = 2;
 
 const CHUNK_BYTES: usize = 64 << 20;
 
-/// The size of the blocks of free pages, as the exponent of two, from which on the host is told of them.
+/// The minimum order of the free page blocks that the kernel reports to the hypervisor.
 const REPORTED_ORDER: &str = "/sys/module/page_reporting/parameters/page_reporting_order";
 
-/// Larger than any block.
+/// An order larger than any block.
 const NO_ORDER: &str = "11";
 
-/// Keeps free memory while it exists.
+/// A guard that keeps the hypervisor from reclaiming free memory.
 #[derive(Debug)]
 pub struct Hold {
     before: Option<String>,
 }
 
 impl Hold {
-    /// Has the host told of no free pages; says so on stderr where that cannot be had.
+    /// Disables free page reporting. Prints a warning if that fails.
     #[must_use]
     pub fn take() -> Self {
-        // Where there is no such parameter nobody is told.
+        // A kernel without this parameter does not report free pages.
         let before = fs::read_to_string(REPORTED_ORDER)
             .ok()
             .map(|order| order.trim().to_owned());
@@ -52,13 +52,13 @@ impl Hold {
 impl Drop for Hold {
     fn drop(&mut self) {
         if let Some(before) = &self.before {
-            // Where it could not be changed either, nothing has changed.
+            // If this fails, so did the write in `take`, and there is nothing to restore.
             let _ = fs::write(REPORTED_ORDER, before);
         }
     }
 }
 
-/// Touches as much memory as the writing of so many bytes takes, at most half of what is available, and gives it back.
+/// Touches and frees the memory needed to write `bytes`, up to half of the available memory.
 pub async fn touch(bytes: u64) -> Result<()> {
     let text = tokio::fs::read_to_string("/proc/meminfo")
         .await

@@ -1,4 +1,4 @@
-//! One run of one contestant, in a world of its own.
+//! One run of one contestant, in its own world.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,34 +23,36 @@ use crate::lab::cpu::{Tree, peak_memory_bytes, times_of};
 use crate::lab::netns::seconds;
 use crate::lab::world::World;
 
-/// From the decision to begin to the beginning: clients' processes have to be up by then. A part for all, and one for each.
+/// Lead time for the client processes to start: a fixed part and a part per node.
 const LEAD: Duration = Duration::from_millis(500);
 const LEAD_PER_NODE: Duration = Duration::from_millis(25);
 
-/// What a run may take over what the registry alone would need for everybody, so that a hang ends.
+/// A run's deadline, as a multiple of the time that the registry alone would need for all nodes,
+/// plus slack.
 const DEADLINE_FACTOR: f64 = 2.0;
 const DEADLINE_SLACK: Duration = Duration::from_secs(60);
 
-/// When two agents are killed, as a part of the bound: well before the end, and after the beginning.
+/// The time of the kill as a fraction of the bound, well inside the pull.
 const KILL_AT: f64 = 0.4;
 
-/// Nodes that begin together where they do it in waves: a quarter of the usual ones, about what Kubernetes replaces at once.
+/// The default wave size: a quarter of the default nodes, about as many as Kubernetes replaces at
+/// once.
 const WAVE: usize = 4;
 
-/// Agents that are killed, or uplinks that are slow.
+/// The number of agents to kill or uplinks to slow down.
 const PICKED: usize = 2;
 
-/// Who runs, and whether something is done to him.
+/// A contestant, with or without injected failures.
 #[derive(Clone, Debug)]
 pub(crate) struct Entrant {
     pub(crate) contestant: Contestant,
     pub(crate) program: PathBuf,
-    /// Whether two of his daemons are killed.
+    /// Whether two of its daemons are killed.
     pub(crate) killed: bool,
 }
 
 impl Entrant {
-    /// What he is called in what is printed.
+    /// Returns the entrant's name in the output.
     pub(crate) fn name(&self) -> String {
         format!(
             "{}{}",
@@ -60,7 +62,8 @@ impl Entrant {
     }
 }
 
-/// Lets an entrant run in `world`, which is new, and gives the fields of its line. Runs are counted from 0.
+/// Runs an entrant in a fresh `world` and returns the fields of its output line. `run` counts from
+/// 0.
 pub(crate) async fn play(
     world: &mut World,
     settings: &Settings,
@@ -125,7 +128,7 @@ pub(crate) async fn play(
     let measured = Measured {
         times,
         from_own_start: rolling,
-        // Waves begin when others end, so nothing but the contestant says when.
+        // Each wave starts when the previous one ends, so the links set no bound.
         bound: (!rolling).then(|| links.bound(bytes, last_start)),
         wanted_bytes: bytes,
         sent: sent.since(&sent_before),
@@ -146,7 +149,7 @@ pub(crate) async fn play(
     Ok(line)
 }
 
-/// Starts clients that will begin together, or within the spread; and says when.
+/// Spawns clients that start together or within the spread, and returns the start time too.
 fn start(
     settings: &Settings,
     course: &Course,
@@ -170,7 +173,7 @@ fn start(
                 .within(deadline),
         ))
     });
-    // BitTorrent programs name no blobs.
+    // BitTorrent programs do not report blobs.
     let named = !partial && team.swarm.is_none();
     Ok((
         Pulls::begin(
@@ -181,7 +184,7 @@ fn start(
     ))
 }
 
-/// Kills the agent that has fetched most from the registry, and another one.
+/// Kills the agent that has fetched the most from the registry, and one other.
 async fn kill(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Vec<usize>> {
     let fetched: Vec<u64> = cluster
         .metrics()
@@ -194,7 +197,7 @@ async fn kill(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Vec<usize>> {
     Ok(victims)
 }
 
-/// Bytes that a client asks for.
+/// Returns the number of bytes that a client requests.
 fn wanted_bytes(settings: &Settings, course: &Course) -> u64 {
     match course.image.blobs.as_slice() {
         [config, .., last] if settings.mode == Mode::Partial => config.bytes + last.bytes,
@@ -202,14 +205,14 @@ fn wanted_bytes(settings: &Settings, course: &Course) -> u64 {
     }
 }
 
-/// What each process has used so far, itself and through the kernel; None for one that is gone.
+/// A process's user and kernel time, or `None` if it has exited.
 type CpuTimes = Option<(Duration, Duration)>;
 
 fn cpu_times(pids: &[Pid]) -> Vec<CpuTimes> {
     pids.iter().map(|pid| times_of(*pid).ok()).collect()
 }
 
-/// Seconds of those that still live: all, and the kernel's part of them.
+/// Returns the total and kernel CPU seconds of the surviving processes.
 fn used_between(before: &[CpuTimes], after: &[CpuTimes]) -> (f64, f64) {
     let living = before
         .iter()
@@ -230,7 +233,7 @@ fn links(settings: &Settings, nodes: &Range<usize>, slow: &[usize]) -> Links {
             settings.rate
         })
     };
-    // Where a neighbour has the image, it is the source and not the registry.
+    // In `warm` mode the source is a neighbour, not the registry.
     let source = if settings.mode == Mode::Warm {
         settings.rate
     } else {
@@ -243,7 +246,8 @@ fn links(settings: &Settings, nodes: &Range<usize>, slow: &[usize]) -> Links {
     }
 }
 
-/// Two others in each run, so that in the end everybody has been slow, and thus everybody who fetches.
+/// Picks a different pair in each run, so that every node, and thus every fetcher, is slow at some
+/// point.
 fn slow_nodes(nodes: usize, run: usize) -> Vec<usize> {
     (0..PICKED)
         .map(|index| (run * PICKED + index) % nodes)
@@ -258,7 +262,7 @@ fn waves(nodes: Range<usize>, wave: usize) -> Vec<Range<usize>> {
         .collect()
 }
 
-/// Who has fetched most, and one of the others; None where nobody has fetched anything.
+/// Picks the top fetcher and one other node. Returns `None` if nothing has been fetched.
 fn victims(fetched: &[u64], rng: &mut StdRng) -> Option<Vec<usize>> {
     let (first, _) = fetched
         .iter()
@@ -269,7 +273,7 @@ fn victims(fetched: &[u64], rng: &mut StdRng) -> Option<Vec<usize>> {
     Some(vec![first, *others.choose(rng)?])
 }
 
-/// Times in seconds since the first of these began.
+/// Converts the pulls' times to seconds since the first one started.
 fn times(pulls: &[Pulled]) -> Result<Vec<Times>> {
     let first = pulls
         .iter()
@@ -282,7 +286,7 @@ fn times(pulls: &[Pulled]) -> Result<Vec<Times>> {
             .duration_since(first)
             .unwrap_or_default()
             .as_secs_f64();
-        // The config comes first and is nothing that anybody waits for.
+        // Skip the config blob, whose latency does not matter.
         let first_byte = pulled
             .blobs
             .get(1)
@@ -296,7 +300,7 @@ fn times(pulls: &[Pulled]) -> Result<Vec<Times>> {
     Ok(pulls.iter().map(of_one).collect())
 }
 
-/// What agents have counted during the run, by node, of those that live.
+/// Returns the increase of each surviving agent's metrics during the run.
 fn gained(
     before: &BTreeMap<usize, Metrics>,
     after: BTreeMap<usize, Metrics>,
@@ -307,7 +311,7 @@ fn gained(
         .collect()
 }
 
-/// What agents alone can say, and what was done to them.
+/// Returns the figures that only agents report, and the injected faults.
 fn found(
     settings: &Settings,
     gained: &BTreeMap<usize, Metrics>,
@@ -346,7 +350,7 @@ fn found(
             json!(of_slow.map(Metrics::bytes_from_registry).sum::<u64>());
     }
     if settings.mode == Mode::Partial {
-        // There is no counter of what nobody read: it is what came and did not go to the client.
+        // Unread bytes are those that an agent received but did not send to the client.
         let unread = |gain: &Metrics| {
             (gain.bytes_from_peers() + gain.bytes_from_registry())
                 .saturating_sub(gain.total("darter_client_sent_bytes_total"))

@@ -1,4 +1,4 @@
-//! Runs that take turns, so that whatever else the machine does meets all contestants alike; and what comes out of them.
+//! Runs and summarises a series. Contestants alternate, so that background load affects all alike.
 
 use std::process::ExitCode;
 
@@ -15,7 +15,7 @@ use crate::lab::command::installed;
 use crate::lab::netns::congestions;
 use crate::lab::world;
 
-/// All runs that the settings ask for; prints a line for each, and what they come to.
+/// Performs all runs, then prints a summary after the lines for the runs.
 pub(crate) async fn series(settings: &Settings) -> Result<ExitCode> {
     let entrants = entrants(settings)?;
     let _memory = memory::Hold::take();
@@ -59,7 +59,8 @@ pub(crate) async fn series(settings: &Settings) -> Result<ExitCode> {
     })
 }
 
-/// A run, again where the machine was too busy, up to the allowed number of times. The least busy one counts.
+/// Performs a run, and repeats it up to the limit while the machine is too busy. The least busy
+/// attempt counts.
 async fn repeated(settings: &Settings, entrant: &Entrant, run: usize) -> Result<Value> {
     let mut attempts = Vec::new();
     loop {
@@ -73,7 +74,7 @@ async fn repeated(settings: &Settings, entrant: &Entrant, run: usize) -> Result<
     }
 }
 
-/// Which of these attempts counts; None if there has to be another one.
+/// Returns the index of the attempt that counts, or `None` if another is needed.
 fn settled(attempts: &[Value], repeats: usize) -> Option<usize> {
     if attempts.last()?["busy"].is_null() {
         return Some(attempts.len() - 1);
@@ -85,7 +86,8 @@ fn settled(attempts: &[Value], repeats: usize) -> Option<usize> {
     (0..attempts.len()).min_by(|left, right| share(left).total_cmp(&share(right)))
 }
 
-/// Who runs; or all reasons why nobody can. Those that are usual and not installed are left out, and it is said why.
+/// Returns the entrants, or all problems that prevent the benchmark. Skips default contestants that
+/// are not installed, with a note.
 fn entrants(settings: &Settings) -> Result<Vec<Entrant>> {
     let mut problems = Vec::new();
     if !rustix::process::geteuid().is_root() {
@@ -120,7 +122,7 @@ fn entrants(settings: &Settings) -> Result<Vec<Entrant>> {
         }
     }
     if settings.mode == Mode::Fail {
-        // What is undisturbed is what this is compared with.
+        // The undisturbed entrant is the baseline.
         let killed: Vec<Entrant> = entrants
             .iter()
             .map(|it| Entrant {
@@ -147,7 +149,7 @@ fn head(settings: &Settings, entrant: &Entrant) -> Value {
     })
 }
 
-/// Medians of each entrant's runs, and the first one's over those of each other.
+/// Returns each entrant's medians, and the first entrant's ratio to each other one.
 fn summary(settings: &Settings, entrants: &[Entrant], kept: &[Vec<Value>]) -> Vec<Value> {
     let (mut lines, mut ratios) = (Vec::new(), Vec::new());
     let mut first: Option<(&Entrant, Map<String, Value>)> = None;
@@ -190,7 +192,7 @@ fn summary(settings: &Settings, entrants: &[Entrant], kept: &[Vec<Value>]) -> Ve
     lines
 }
 
-/// The runs for which the machine was not too busy, or all where there is none of these.
+/// Returns the runs during which the machine was not too busy, or all runs if there are none.
 fn quiet(runs: &[Value]) -> Vec<&Value> {
     let quiet: Vec<&Value> = runs.iter().filter(|run| run["busy"].is_null()).collect();
     if quiet.is_empty() {

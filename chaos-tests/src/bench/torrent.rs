@@ -1,4 +1,4 @@
-//! A torrent of an image's blobs, as somebody would make it who rolls images out by BitTorrent.
+//! Builds a torrent of an image's blobs, as for a BitTorrent rollout.
 
 use std::fs;
 
@@ -7,15 +7,16 @@ use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use crate::lab::image::Image;
 
-/// What the agents cut blobs of up to 256 MiB into, too.
+/// The same piece size that agents use for blobs of up to 256 MiB.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// The torrent's name, which is also the directory of its files. With a web seed's address before it and a file's name behind
-/// it, it is the blob's address at the registry (BEP 19).
+/// The torrent's name and directory. The web seed's URL, this name and a file name together form
+/// the blob's URL at the registry (BEP 19).
 pub(crate) const NAME: &str = "blobs";
 
-/// The torrent's file: all blobs in the manifest's order, a tracker, and a web seed if there is one. In its encoding (BEP 3) `i1e`
-/// is a number and `1:a` a text; `l...e` is a list and `d...e` a dictionary, whose keys come sorted.
+/// Builds the torrent file from the blobs in manifest order, a tracker and an optional web seed. In
+/// bencoding (BEP 3), `i1e` is a number, `1:a` a string, `l...e` a list and `d...e` a dictionary
+/// with sorted keys.
 pub(crate) fn metainfo(image: &Image, tracker: &str, web_seed: Option<&str>) -> Result<Vec<u8>> {
     let text = |text: &str| format!("{}:{text}", text.len());
     let (mut pieces, mut rest, mut files) = (Vec::new(), Vec::new(), String::new());

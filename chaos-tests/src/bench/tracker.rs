@@ -1,5 +1,5 @@
-//! A BitTorrent tracker over HTTP with compact answers (BEP 3, BEP 23): what the swarms of aria2 and rqbit meet at. It knows
-//! everybody who has announced himself, and tells that to everybody who asks.
+//! An HTTP BitTorrent tracker with compact responses (BEP 3, BEP 23) for aria2 and rqbit. It
+//! returns all announced peers to every client.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -15,14 +15,14 @@ use crate::lab::server;
 
 pub(crate) const PORT: u16 = 6969;
 
-/// Where it is asked.
+/// The announce path.
 pub(crate) const PATH: &str = "/announce";
 
-/// How soon clients should ask again, in seconds. Of those that begin together the first is told of nobody, so this is short;
-/// public trackers say half an hour.
+/// The announce interval in seconds. Public trackers use half an hour. This one is short because
+/// the first of several simultaneous clients learns of no peers.
 const INTERVAL_SECONDS: u64 = 5;
 
-/// Who has announced himself, by torrent.
+/// The announced peers of each torrent.
 #[derive(Debug, Default)]
 struct Swarms {
     members: BTreeSet<(String, SocketAddrV4)>,
@@ -57,7 +57,8 @@ pub(crate) async fn serve(listen: SocketAddr) -> Result<()> {
 }
 
 impl Swarms {
-    /// Enters who asks, or takes him out if he leaves, and returns the others; None for what is not an announcement.
+    /// Adds the caller, or removes it if it has stopped, and returns the other peers. Returns
+    /// `None` for an invalid announce.
     fn announce(&mut self, target: &str, address: Ipv4Addr) -> Option<Vec<u8>> {
         let query = target.strip_prefix(PATH)?.strip_prefix('?')?;
         let value = |key: &str| {
@@ -88,7 +89,7 @@ impl Swarms {
     }
 }
 
-/// Undoes percent-encoding; the bytes come as lower-case hexadecimal.
+/// Decodes percent-encoding and returns the bytes as lower-case hex.
 fn unescaped(text: &str) -> Option<String> {
     let (mut out, mut rest) = (String::new(), text.as_bytes());
     while let [first, tail @ ..] = rest {

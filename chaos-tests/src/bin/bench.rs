@@ -1,4 +1,4 @@
-//! `bench MODE [OPTION...]`: the benchmark as a program. `cargo xtask bench` builds what it needs and calls it.
+//! The `bench MODE [OPTION...]` binary. `cargo xtask bench` builds and runs it.
 
 #[tokio::main]
 async fn main() -> anyhow::Result<std::process::ExitCode> {

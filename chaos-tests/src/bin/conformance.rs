@@ -1,4 +1,4 @@
-//! `conformance URL`: asks any registry what the distribution specification has; `--help` has the rest.
+//! The `conformance URL` binary, which tests any registry against the distribution specification.
 
 #[tokio::main]
 async fn main() -> anyhow::Result<std::process::ExitCode> {

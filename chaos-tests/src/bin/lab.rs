@@ -1,4 +1,4 @@
-//! `lab [--darter FILE] [FILTER]`: the lab as a program. `cargo xtask lab` builds what it needs and calls it.
+//! The `lab [--darter FILE] [FILTER]` binary. `cargo xtask lab` builds and runs it.
 
 #[tokio::main]
 async fn main() -> anyhow::Result<std::process::ExitCode> {

@@ -1,4 +1,4 @@
-//! `sim`: the simulator as a program. `sim --help` lists what can be asked for.
+//! The simulator's binary. See `sim --help`.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Write as _};
@@ -11,38 +11,38 @@ use chaos_tests::sim::trace::{Filter, record, replay};
 use chaos_tests::sim::{Report, Scenario, play, sweep};
 use clap::Parser;
 
-/// Pulls of an image by many nodes, in virtual time, with the decisions of the real agent
+/// Simulate many nodes pulling an image, in virtual time, with the real agent's logic
 #[derive(Parser)]
 #[command(version)]
 struct Args {
     #[command(flatten)]
     scenario: Scenario,
-    /// Prints the outcome as one JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
-    /// Records every event in this file
+    /// Record every event in this file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["replay", "sweep"])]
     trace: Option<PathBuf>,
-    /// Plays a record again and prints its events; the scenario is the record's
+    /// Replay a recording with its own scenario and print its events
     #[arg(long, value_name = "FILE", conflicts_with = "sweep")]
     replay: Option<PathBuf>,
-    /// With --replay: prints the events of this node only
+    /// With --replay: print only the events of this node
     #[arg(long, requires = "replay")]
     node: Option<u32>,
-    /// With --replay: prints nothing before this second
+    /// With --replay: print nothing before this second
     #[arg(long, requires = "replay", default_value_t = 0.0)]
     from: f64,
-    /// With --replay: ends after this second
+    /// With --replay: stop after this second
     #[arg(long, requires = "replay")]
     until: Option<f64>,
-    /// Plays the scenario with each of these values of one option, for example `nodes=10,100,1000`; writes NAME.csv and
-    /// NAME.svg into --out
+    /// Run the scenario once per value of an option, for example `nodes=10,100,1000`, and write
+    /// NAME.csv and NAME.svg to --out
     #[arg(long, value_name = "OPTION=V,V,..")]
     sweep: Option<String>,
-    /// With --sweep: seeds per value, from --seed on
+    /// With --sweep: number of seeds per value, starting at --seed
     #[arg(long, requires = "sweep", default_value_t = 3)]
     seeds: u64,
-    /// With --sweep: where the files go
+    /// With --sweep: output directory
     #[arg(long, requires = "sweep", default_value = ".")]
     out: PathBuf,
 }
@@ -74,7 +74,7 @@ fn main() -> Result<ExitCode> {
         let report = replay(BufReader::new(record), filter, |line| {
             broken |= writeln!(out, "{line}").is_err()
         })?;
-        // A pager that was closed has seen enough.
+        // A closed pager is not an error.
         let Some(report) = report.filter(|_| !broken) else {
             return Ok(ExitCode::SUCCESS);
         };
@@ -91,7 +91,7 @@ fn main() -> Result<ExitCode> {
     } else {
         print(&report);
     }
-    // Not in the report, which is the same wherever it is made.
+    // Wall time stays out of the report, which must be the same on every machine.
     eprintln!(
         "{} events in {:.1} s",
         report.events,

@@ -1,4 +1,4 @@
-//! The suite as a program.
+//! The suite's command line.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -10,48 +10,50 @@ use hyper::header::HeaderValue;
 
 use super::{Outcome, Subject, Target, run, trust};
 
-/// Holds the value of an `Authorization` header, which would be seen by others on the command line.
+/// The variable for the `Authorization` header value. Other users could see it on the command line.
 const AUTHORIZATION: &str = "CONFORMANCE_AUTHORIZATION";
 
-/// Asks a registry everything that the distribution specification has, and says what it makes of it. Pushes to repositories
-/// below `conformance/`, unless an image is named.
+/// Test a registry against the distribution specification. Pushes to repositories under
+/// `conformance/` unless --image is given.
 #[derive(Debug, Parser)]
 #[command(name = "conformance")]
 pub(crate) struct Arguments {
-    /// The registry, `https://registry.example.org` or `http://127.0.0.1:5000`; or a mirror.
+    /// URL of the registry or a mirror, such as `https://registry.example.org` or
+    /// `http://127.0.0.1:5000`.
     base: Uri,
-    /// A proxy to go through, `http://127.0.0.1:65001`.
+    /// Proxy to use, such as `http://127.0.0.1:65001`.
     #[arg(long)]
     proxy: Option<Uri>,
-    /// Which registry a mirror is asked for, as containerd says it.
+    /// Registry to request from a mirror, sent as containerd's `ns` parameter.
     #[arg(long)]
     ns: Option<String>,
-    /// Certificates to trust instead of this host's, in PEM.
+    /// PEM certificates to trust instead of the system's.
     #[arg(long)]
     ca: Option<PathBuf>,
-    /// An image to read, `repository:tag`; nothing is pushed.
+    /// Existing image to read, as `repository:tag`; nothing is pushed.
     #[arg(long, conflicts_with_all = ["seed", "repository"])]
     image: Option<String>,
-    /// What the pushed content follows from; another one for every run, unless it is said.
+    /// Seed for the pushed content; random by default.
     #[arg(long)]
     seed: Option<String>,
-    /// Where it is pushed to, `conformance/` and the seed unless it is said.
+    /// Repository to push to; `conformance/` and the seed by default.
     #[arg(long)]
     repository: Option<String>,
-    /// Prints all answers as JSON.
+    /// Print all responses as JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Runs the suite as the command line wants it.
+/// Runs the suite as the command line specifies.
 ///
 /// # Errors
-/// If the suite cannot begin.
+/// Fails if the suite cannot start.
 pub async fn main() -> Result<ExitCode> {
     suite(Arguments::parse()).await
 }
 
-/// Fails where anything is otherwise than specified; with `--json` the verdicts are for whoever reads them to judge.
+/// Runs the suite and fails on any violation. With `--json`, it leaves the judgement to the
+/// consumer.
 pub(crate) async fn suite(args: Arguments) -> Result<ExitCode> {
     let pem = args
         .ca

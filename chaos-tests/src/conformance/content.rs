@@ -1,8 +1,8 @@
-//! What the suite pushes, and what it compares answers with: every piece of content has a name, under which a verdict speaks
-//! of it.
+//! The content that the suite pushes and compares responses with. Verdicts refer to each item by
+//! name.
 //!
-//! The bytes follow from a seed, so that two ways to one registry can each be the first to ask for theirs, and be compared
-//! nevertheless.
+//! The bytes derive from a seed, so two routes to one registry can each start cold and still be
+//! compared.
 
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -18,16 +18,16 @@ pub(super) const BLOB: &str = "application/octet-stream";
 /// The media type of the empty descriptor, and its content.
 const EMPTY: (&str, &[u8]) = ("application/vnd.oci.empty.v1+json", b"{}");
 
-/// What the artifact says it is.
+/// The artifact's type.
 pub(super) const ARTIFACT: &str = "application/vnd.example.sbom.v1";
 
-/// Three pieces of an agent and a bit, in a number that no block size divides.
+/// Three agent pieces and one byte, so that no block size divides it.
 const LAYER_BYTES: usize = (768 << 10) + 1;
 
-/// Small, for what is pushed and read back.
+/// The size of blobs that are only pushed and read back.
 const SMALL_BYTES: usize = 1000;
 
-/// One piece of content.
+/// A named blob or manifest.
 #[derive(Clone, Debug)]
 pub(super) struct Content {
     pub(super) name: String,
@@ -48,7 +48,7 @@ impl Content {
         }
     }
 
-    /// Bytes that no other name or seed has.
+    /// Generates bytes that are unique to the name and seed.
     pub(super) fn noise(name: &str, seed: &str, length: usize) -> Self {
         Self::new(name, BLOB, noise(&format!("{name}\0{seed}"), length))
     }
@@ -61,7 +61,7 @@ impl Content {
         Self::new(name, media_type, value.to_string())
     }
 
-    /// The same under its SHA-512.
+    /// Returns the same content, addressed by SHA-512.
     pub(super) fn by_sha512(self) -> Self {
         Self {
             digest: format!("sha512:{}", hex(&Sha512::digest(&self.bytes))),
@@ -69,7 +69,7 @@ impl Content {
         }
     }
 
-    /// `bytes` of it as text, for headers.
+    /// Returns the length as a header value.
     pub(super) fn length(&self) -> String {
         self.bytes.len().to_string()
     }

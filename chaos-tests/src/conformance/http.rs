@@ -1,6 +1,7 @@
-//! HTTP as a registry's client speaks it, by whatever way: one request per connection, redirects of reads followed.
+//! The suite's HTTP client. It sends one request per connection, by any route, and follows
+//! redirects for reads.
 //!
-//! Nothing is retried and nothing is pooled, so that a verdict is about one answer.
+//! There are no retries and no pool, so that a verdict reflects a single response.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,29 +22,30 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// Longer than anything takes that works, a registry that commits an upload included.
+/// A timeout that no working request reaches, even one that commits an upload.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// The longest head of an answer to CONNECT.
+/// Size limit for the head of a CONNECT response.
 const CONNECT_HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// The longest body that is collected: more than a manifest may have, and any blob that the suite pushes.
+/// Size limit for a body, above that of any manifest or any blob that the suite pushes.
 const BODY_BYTES_MAX: usize = 64 << 20;
 
-/// Redirects that are followed. Registries use one, those behind a global load balancer two.
+/// Redirect limit. Registries use one, or two behind a global load balancer.
 const REDIRECTS_MAX: usize = 5;
 
-/// A registry, and the way there.
+/// A registry and the route to it.
 #[derive(Clone)]
 pub struct Target {
     /// `http://host[:port]` or `https://host[:port]`.
     pub base: Uri,
-    /// `http://host:port` of a proxy: it is given the whole URL where `base` is `http`, and CONNECT where it is `https`.
+    /// A proxy's `http://host:port`. It receives absolute URLs for an `http` base, and CONNECT for
+    /// `https`.
     pub proxy: Option<Uri>,
-    /// Says to a mirror which registry is meant, as containerd does. Every request then goes to `base`, uploads too, although a
-    /// registry names itself in their `Location`.
+    /// The registry to request from a mirror, as containerd does. All requests then go to `base`,
+    /// even uploads whose `Location` names the registry.
     pub namespace: Option<String>,
-    /// Whom to trust.
+    /// The TLS configuration with the trusted certificates.
     pub tls: Arc<rustls::ClientConfig>,
     /// Sent with every request to `base`.
     pub authorization: Option<HeaderValue>,
@@ -63,9 +65,9 @@ impl fmt::Debug for Target {
 pub(super) enum Sent {
     #[default]
     Nothing,
-    /// With a length.
+    /// Sent with a length.
     Whole(Bytes),
-    /// Without: in chunks.
+    /// Sent in chunks, without a length.
     Streamed(Vec<Bytes>),
 }
 
@@ -73,13 +75,13 @@ pub(super) enum Sent {
 #[derive(Clone, Debug)]
 pub(super) struct Ask {
     pub(super) method: Method,
-    /// A path with an optional query, or an absolute URL that the registry gave.
+    /// A path with an optional query, or an absolute URL from the registry.
     pub(super) to: String,
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: Sent,
 }
 
-/// One answer, all of it.
+/// A response with its whole body.
 #[derive(Clone, Debug)]
 pub(super) struct Reply {
     pub(super) status: StatusCode,
@@ -92,7 +94,7 @@ pub(super) struct Reply {
 trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// TLS that trusts the certificates of a PEM file, or this host's where there is none.
+/// Builds a TLS configuration that trusts the given PEM certificates, or else the system's.
 pub fn trust(pem: Option<&[u8]>) -> Result<Arc<rustls::ClientConfig>> {
     let mut roots = rustls::RootCertStore::empty();
     match pem {
@@ -115,7 +117,7 @@ pub fn trust(pem: Option<&[u8]>) -> Result<Arc<rustls::ClientConfig>> {
 }
 
 impl Target {
-    /// A registry that is asked directly.
+    /// Creates a target without a proxy or mirror.
     #[must_use]
     pub fn direct(base: Uri, tls: Arc<rustls::ClientConfig>) -> Self {
         Self {
@@ -127,8 +129,8 @@ impl Target {
         }
     }
 
-    /// Sends a request and collects the answer. Where a GET or HEAD is redirected, to an object store say, the answer is that of
-    /// where it leads to, and credentials do not go there.
+    /// Sends a request and collects the response. Follows redirects for GET and HEAD, without
+    /// sending credentials to other hosts.
     pub(super) async fn send(&self, ask: &Ask) -> Result<Reply> {
         let mut url = self.url(&ask.to)?;
         for _ in 0..=REDIRECTS_MAX {
@@ -151,7 +153,7 @@ impl Target {
         bail!("redirected more than {REDIRECTS_MAX} times")
     }
 
-    /// The URL that is asked for: a path of the base, or what an upload's `Location` says.
+    /// Resolves a path or an upload's `Location` to the URL to request.
     fn url(&self, to: &str) -> Result<Uri> {
         if to.starts_with('/') {
             return on(&self.base, &self.with_namespace(to));
@@ -237,7 +239,7 @@ impl Target {
         {
             headers.insert(AUTHORIZATION, authorization.clone());
         }
-        // A POST or PUT without a body says so.
+        // A POST or PUT without a body needs an explicit length.
         if matches!(ask.body, Sent::Nothing) && !matches!(ask.method, Method::GET | Method::HEAD) {
             headers.insert(hyper::header::CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
@@ -247,7 +249,7 @@ impl Target {
         Ok(request)
     }
 
-    /// A connection that takes the request, and whether it wants the whole URL.
+    /// Connects for `url`. Also returns whether the request needs an absolute URL.
     async fn connect(&self, url: &Uri) -> Result<(Box<dyn Io>, bool)> {
         let secure = match url.scheme_str() {
             Some("https") => true,
@@ -279,7 +281,7 @@ impl Target {
                 head.len() < CONNECT_HEAD_BYTES_MAX,
                 "the answer to CONNECT does not end"
             );
-            // Byte by byte: what follows the head belongs to somebody else.
+            // Read byte by byte, because anything after the head belongs to the tunnel.
             head.push(stream.read_u8().await?);
         }
         let head = String::from_utf8_lossy(&head);
@@ -324,7 +326,7 @@ fn port(url: &Uri) -> u16 {
         })
 }
 
-/// Another path of the same host.
+/// Returns `url` with another path.
 fn on(url: &Uri, path: &str) -> Result<Uri> {
     let mut parts = url.clone().into_parts();
     parts.path_and_query = Some(path.parse().with_context(|| format!("{path} is no path"))?);

@@ -1,4 +1,4 @@
-//! Reading what is in a registry: manifests, blobs and their parts, tags, referrers.
+//! Cases that read from a registry: manifests, blobs, ranges, tags and referrers.
 
 use hyper::StatusCode;
 use serde_json::Value;
@@ -7,15 +7,15 @@ use super::content::{ARTIFACT, IMAGE, INDEX};
 use super::http::Reply;
 use super::talk::{Flaw, Talk, ensure};
 
-/// What a client of images takes.
+/// The `Accept` header of an image client.
 pub(super) const ACCEPTED: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 
-/// A digest that nothing has.
+/// A digest that matches no content.
 pub(super) const NOTHING: &str =
     "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
-/// Where the second of an agent's pieces begins.
+/// The offset of an agent's second piece.
 const PIECE_BYTES: usize = 256 << 10;
 
 pub(super) async fn base(talk: &mut Talk) -> Result<(), Flaw> {
@@ -63,7 +63,7 @@ pub(super) async fn repository_unknown(talk: &mut Talk) -> Result<(), Flaw> {
         talk.get(path, &[("accept", ACCEPTED)]).await?,
         talk.head(path, &[("accept", ACCEPTED)]).await?,
     ] {
-        // Who may not see a repository need not hear whether there is one.
+        // A registry may hide whether a repository exists from unauthorized clients.
         reply.expect(&[404, 401, 403])?;
         reply.refuses(&["MANIFEST_UNKNOWN", "NAME_UNKNOWN", "UNAUTHORIZED", "DENIED"])?;
     }
@@ -127,7 +127,7 @@ pub(super) async fn blob_head(talk: &mut Talk) -> Result<(), Flaw> {
     described(talk, &head)
 }
 
-/// Who has the blob already need not be sent it.
+/// Checks conditional requests with `If-None-Match`.
 pub(super) async fn blob_on_condition(talk: &mut Talk) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     let path = talk.blob(&layer.digest);
@@ -151,7 +151,7 @@ pub(super) async fn first_bytes(talk: &mut Talk) -> Result<(), Flaw> {
     one_part(talk, "bytes=0-99", 0, 100).await
 }
 
-/// Over the edge of a piece, where the blob has more than one.
+/// Requests a range across a piece boundary, if the blob has one.
 pub(super) async fn middle_bytes(talk: &mut Talk) -> Result<(), Flaw> {
     let length = talk.session.layer.bytes.len();
     let first = if length > 2 * PIECE_BYTES {
@@ -189,7 +189,7 @@ async fn asked_range(talk: &mut Talk, range: &str) -> Result<Reply, Flaw> {
         .await
 }
 
-/// A registry may ignore ranges and give the whole, but it may not give anything else.
+/// Checks one range. A registry may ignore it and send the whole blob, but nothing else.
 async fn one_part(talk: &mut Talk, range: &str, first: usize, end: usize) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     let got = asked_range(talk, range).await?;
@@ -221,7 +221,7 @@ pub(super) async fn unsatisfiable(talk: &mut Talk) -> Result<(), Flaw> {
     got.says_if_any("content-range", &format!("bytes */{}", layer.bytes.len()))
 }
 
-/// Several ranges come as several parts, or as one, or as the whole; what comes is right.
+/// Multiple ranges may yield several parts, one part or the whole blob.
 pub(super) async fn several_ranges(talk: &mut Talk) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     let got = asked_range(talk, "bytes=0-9,50-59").await?;
@@ -239,7 +239,7 @@ pub(super) async fn several_ranges(talk: &mut Talk) -> Result<(), Flaw> {
     }
 }
 
-/// RFC 9110 has it ignored, Go's library, and so most registries, refuse it.
+/// RFC 9110 ignores a malformed range. Go's library, and thus most registries, reject it.
 pub(super) async fn malformed_range(talk: &mut Talk) -> Result<(), Flaw> {
     let layer = talk.session.layer.clone();
     for range in ["bytes=9-5", "bytes=a-b", "bytes"] {
@@ -327,7 +327,7 @@ pub(super) async fn referrers(talk: &mut Talk) -> Result<(), Flaw> {
             })?;
         }
     }
-    // What nothing refers to has an empty list.
+    // A digest without referrers has an empty list.
     let got = talk
         .get(&format!("/v2/{repository}/referrers/{NOTHING}"), &[])
         .await?;
@@ -350,7 +350,7 @@ fn referring(reply: &Reply) -> Result<Vec<String>, Flaw> {
         .collect())
 }
 
-/// Every platform's image of an index, by the digest that the index names.
+/// Fetches each platform's image by the digest in the index.
 pub(super) async fn images_of_an_index(talk: &mut Talk) -> Result<(), Flaw> {
     let made = talk.made()?;
     for image in [&made.image, &made.other_image] {

@@ -1,4 +1,4 @@
-//! Putting content into a registry and taking it out: uploads in every form, mounts, manifests, deletion.
+//! Cases that write to a registry: all forms of upload, mounts, manifests and deletion.
 
 use bytes::Bytes;
 use hyper::Method;
@@ -17,13 +17,13 @@ fn typed(media_type: &str) -> Vec<(&'static str, String)> {
     vec![("content-type", media_type.to_owned())]
 }
 
-/// Where an upload goes on.
+/// Returns the URL at which an upload continues.
 fn location(reply: &Reply) -> Result<String, Flaw> {
     let location = reply.header("location").map(str::to_owned);
     location.ok_or_else(|| Flaw::Violates("an upload without a Location".to_owned()))
 }
 
-/// The URL that ends an upload.
+/// Returns the URL that completes an upload.
 fn end(location: &str, digest: &str) -> String {
     format!(
         "{location}{}digest={digest}",
@@ -64,7 +64,7 @@ async fn put(talk: &mut Talk, to: String, media_type: &str, bytes: &Bytes) -> Re
     .await
 }
 
-/// Ends an upload without further bytes.
+/// Completes an upload without further bytes.
 async fn put_nothing(talk: &mut Talk, to: String) -> Result<(), Flaw> {
     created(&talk.ask(Method::PUT, to).await?)
 }
@@ -89,7 +89,7 @@ pub(super) async fn post_and_put(talk: &mut Talk) -> Result<(), Flaw> {
     let made = talk.made()?;
     for content in [&made.layer, &made.config, &made.empty] {
         push(talk, content).await?;
-        // Not with GET: it is the ranges that come first.
+        // Use HEAD, because the range cases must be the first to read the blob.
         let head = talk.head(&talk.blob(&content.digest), &[]).await?;
         head.expect(&[200])?;
         head.says("content-length", &content.length())?;
@@ -97,7 +97,7 @@ pub(super) async fn post_and_put(talk: &mut Talk) -> Result<(), Flaw> {
     Ok(())
 }
 
-/// One request, or, where the registry takes that for the beginning of an upload, two.
+/// Uploads in one request, or in two if the registry treats the first as the start of an upload.
 pub(super) async fn post_with_digest(talk: &mut Talk) -> Result<(), Flaw> {
     let content = talk.make("posted blob");
     let to = format!(
@@ -137,7 +137,7 @@ pub(super) async fn chunks(talk: &mut Talk) -> Result<(), Flaw> {
         status.says("range", &format!("0-{}", first - 1))?;
         to = location(&status)?;
     }
-    // The last chunk may come with the end.
+    // The final PUT may carry the last chunk.
     created(
         &put(
             talk,
@@ -155,7 +155,7 @@ pub(super) async fn chunk_out_of_order(talk: &mut Talk) -> Result<(), Flaw> {
     let to = begin(talk).await?;
     let early = patch(talk, &to, content.bytes.slice(500..), 500).await?;
     early.expect(&[416])?;
-    // Nothing of it was taken, and the upload goes on.
+    // The rejected chunk had no effect, and the upload continues.
     let patched = patch(talk, &to, content.bytes.slice(..500), 0).await?;
     patched.expect(&[202])?;
     let to = location(&patched)?;
@@ -238,7 +238,8 @@ pub(super) async fn mount(talk: &mut Talk) -> Result<(), Flaw> {
         )
         .await?,
     )?;
-    // What is in another repository is not in this one. Not with GET: a no is kept for some seconds.
+    // The blob is not in this repository yet. Use HEAD, because a refused GET is cached for a few
+    // seconds.
     talk.head(&talk.blob(&content.digest), &[])
         .await?
         .expect(&[404])?;
@@ -258,7 +259,7 @@ pub(super) async fn mount(talk: &mut Talk) -> Result<(), Flaw> {
     is_there(talk, &content).await
 }
 
-/// What is not there cannot be mounted: an ordinary upload begins.
+/// Mounting a missing blob starts an ordinary upload.
 pub(super) async fn mount_of_nothing(talk: &mut Talk) -> Result<(), Flaw> {
     let (repository, other) = (talk.session.repository.clone(), talk.session.other.clone());
     let begun = talk
@@ -328,7 +329,7 @@ pub(super) async fn no_manifest(talk: &mut Talk) -> Result<(), Flaw> {
     refused.refuses(&["MANIFEST_INVALID"])
 }
 
-/// A registry may take it, since the blob may come later.
+/// A registry may accept the manifest, since the blob may follow later.
 pub(super) async fn image_without_its_blob(talk: &mut Talk) -> Result<(), Flaw> {
     let absent = talk.make("absent blob");
     let content = listing(&absent, None);
@@ -338,7 +339,7 @@ pub(super) async fn image_without_its_blob(talk: &mut Talk) -> Result<(), Flaw> 
     put.refuses(&["MANIFEST_BLOB_UNKNOWN", "BLOB_UNKNOWN", "MANIFEST_INVALID"])
 }
 
-/// A layer that is kept elsewhere is not in the repository, even where the registry takes the manifest.
+/// A foreign layer is not in the repository, even if the registry accepts the manifest.
 pub(super) async fn foreign_layer(talk: &mut Talk) -> Result<(), Flaw> {
     let made = talk.made()?;
     let absent = talk.make("foreign layer");
@@ -353,7 +354,7 @@ pub(super) async fn foreign_layer(talk: &mut Talk) -> Result<(), Flaw> {
     got.refuses(&["BLOB_UNKNOWN"])
 }
 
-/// An image of the empty config and one layer.
+/// Builds an image with the empty config and one layer.
 fn listing(layer: &Content, url: Option<&str>) -> Content {
     let config = Content::new("", CONFIG, "{}");
     let mut entry = layer.descriptor();

@@ -1,6 +1,7 @@
-//! What one case says to a registry and hears from it, written down so that two ways to the same registry can be compared.
+//! Records a case's requests and responses, so that two routes to one registry can be compared.
 //!
-//! Names stand for what differs between runs by intention: repositories, digests, hosts, uploads.
+//! Names replace the values that are meant to differ between runs: repositories, digests, hosts and
+//! uploads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use super::content::{Content, Made};
 use super::http::{Ask, Reply, Sent, Target};
 use crate::lab::image::sha256;
 
-/// Headers of a success that clients go by.
+/// The headers of a successful response that clients rely on.
 const TOLD: [&str; 14] = [
     "accept-ranges",
     "cache-control",
@@ -33,7 +34,7 @@ const TOLD: [&str; 14] = [
     "range",
 ];
 
-/// Headers of a refusal that clients go by.
+/// The headers of an error response that clients rely on.
 const TOLD_OF_REFUSALS: [&str; 4] = [
     "content-range",
     "content-type",
@@ -41,7 +42,7 @@ const TOLD_OF_REFUSALS: [&str; 4] = [
     "www-authenticate",
 ];
 
-/// What was asked and answered, in names.
+/// A request and its response, with run-specific values replaced by names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     /// Method, path and range.
@@ -50,16 +51,16 @@ pub struct Answer {
     pub status: u16,
     /// The headers that matter.
     pub headers: BTreeMap<String, String>,
-    /// What the body is.
+    /// A description of the body.
     pub body: String,
 }
 
-/// Why a case does not come out as the specification says.
+/// The reason why a case does not conform.
 #[derive(Debug)]
 pub(super) enum Flaw {
-    /// The specification leaves it to the registry, and this one does without.
+    /// The feature is optional, and this registry lacks it.
     Unsupported(String),
-    /// The specification says otherwise.
+    /// The registry violates the specification.
     Violates(String),
 }
 
@@ -69,7 +70,7 @@ impl From<anyhow::Error> for Flaw {
     }
 }
 
-/// What all cases of a run have in common.
+/// State shared by all cases of a run.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) target: Target,
@@ -79,11 +80,11 @@ pub(super) struct Session {
     /// The image's tag.
     pub(super) tag: String,
     pub(super) image: Content,
-    /// A blob of the image with some hundred bytes at least.
+    /// A blob of the image with at least a few hundred bytes.
     pub(super) layer: Content,
-    /// Tells this run's content from others'.
+    /// Distinguishes this run's content from that of other runs.
     pub(super) seed: String,
-    /// What is pushed; None where an image that is there already is read.
+    /// The content to push, or `None` when reading an existing image.
     pub(super) made: Option<Made>,
 }
 
@@ -91,7 +92,7 @@ pub(super) struct Session {
 #[derive(Debug)]
 pub(super) struct Talk {
     pub(super) session: Arc<Session>,
-    /// Content that this case made, beside the session's.
+    /// Content created by this case, in addition to the session's.
     known: Vec<Content>,
     uploads: Vec<String>,
     answers: Vec<Answer>,
@@ -107,18 +108,18 @@ impl Talk {
         }
     }
 
-    /// Makes content that only this case knows.
+    /// Creates content for this case only.
     pub(super) fn make(&mut self, name: &str) -> Content {
         self.know(Content::small(name, &self.session.seed))
     }
 
-    /// Lets the conversation speak of content by its name.
+    /// Registers content, so that the record refers to it by name.
     pub(super) fn know(&mut self, content: Content) -> Content {
         self.known.push(content.clone());
         content
     }
 
-    /// The image and artifact that this run pushes.
+    /// Returns the image and artifact that this run pushes.
     pub(super) fn made(&self) -> Result<Made, Flaw> {
         self.session
             .made
@@ -173,7 +174,7 @@ impl Talk {
         .await
     }
 
-    /// Asks without a body, where that is not to read.
+    /// Sends a write request without a body.
     pub(super) async fn ask(&mut self, method: Method, to: String) -> Result<Reply, Flaw> {
         self.send(Ask {
             method,
@@ -184,11 +185,11 @@ impl Talk {
         .await
     }
 
-    /// Sends a request and writes down what came.
+    /// Sends a request and records the response.
     pub(super) async fn send(&mut self, ask: Ask) -> Result<Reply, Flaw> {
         let reply = self.session.target.send(&ask).await?;
         let location = reply.header("location").map(str::to_owned);
-        // The answers that say where an upload goes on.
+        // These statuses carry the URL at which an upload continues.
         let upload = matches!(reply.status.as_u16(), 202 | 204)
             .then_some(location)
             .flatten();
@@ -198,7 +199,7 @@ impl Talk {
         Ok(reply)
     }
 
-    /// What was said, and a text with names in it.
+    /// Returns the record, and `message` with run-specific values replaced by names.
     pub(super) fn end(self, message: &str) -> (Vec<Answer>, String) {
         let message = self.named(message);
         (self.answers, message)
@@ -219,7 +220,7 @@ impl Talk {
             asked += &format!(" {name}: {value}");
         }
         let names: &[&str] = match reply.status {
-            // docker-registry gives the blob's own length and type with it.
+            // docker-registry sends the blob's own length and type with a 416.
             StatusCode::RANGE_NOT_SATISFIABLE => &TOLD_OF_REFUSALS[..1],
             status if status.is_client_error() || status.is_server_error() => &TOLD_OF_REFUSALS,
             _ => &TOLD,
@@ -246,9 +247,9 @@ impl Talk {
         Some(match name {
             "location" if self.is_upload(value) => "<upload>".to_owned(),
             "docker-upload-uuid" => "<upload>".to_owned(),
-            // A mirror says again which registry is meant.
+            // A mirror appends the `ns` parameter.
             "location" => self.named(path_of(value).split("?ns=").next().unwrap_or_default()),
-            // The part separators are drawn at random, and a charset says nothing about JSON.
+            // Multipart boundaries are random, and a charset means nothing for JSON.
             "content-type" if reply.boundary().is_some() => "multipart/byteranges".to_owned(),
             "content-type" if !reply.status.is_success() => essence(value).to_owned(),
             "content-length" if reply.boundary().is_some() => return None,
@@ -258,7 +259,7 @@ impl Talk {
 
     fn body(&self, method: &Method, reply: &Reply) -> String {
         let bytes = &reply.body;
-        // What is said about a range that cannot be is for nobody's eyes.
+        // The body of a 416 is irrelevant.
         if *method == Method::HEAD || reply.status == StatusCode::RANGE_NOT_SATISFIABLE {
             return String::new();
         }
@@ -305,7 +306,7 @@ impl Talk {
         let mut text = text.to_owned();
         for content in self.contents() {
             text = text.replace(&content.digest, &format!("<{}>", content.name));
-            // docker-registry calls a blob that was pushed by its SHA-512 by its SHA-256.
+            // docker-registry names a blob by its SHA-256, even if it was pushed by SHA-512.
             if content.digest.starts_with("sha512:") {
                 text = text.replace(
                     &sha256(&content.bytes),
@@ -324,12 +325,12 @@ impl Talk {
 }
 
 impl Reply {
-    /// A header's text; None if it is missing or not text.
+    /// Returns a header's value, or `None` if it is missing or not text.
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// Any of these statuses, or a violation.
+    /// Reports a violation unless the status is one of these.
     pub(super) fn expect(&self, statuses: &[u16]) -> Result<(), Flaw> {
         let status = self.status.as_u16();
         ensure(statuses.contains(&status), || {
@@ -338,7 +339,7 @@ impl Reply {
         })
     }
 
-    /// Any of these statuses, or a registry that does without this.
+    /// Reports an unsupported feature unless the status is one of these.
     pub(super) fn supported(&self, statuses: &[u16]) -> Result<(), Flaw> {
         if statuses.contains(&self.status.as_u16()) {
             return Ok(());
@@ -349,14 +350,14 @@ impl Reply {
         )))
     }
 
-    /// A header with this text, or a violation.
+    /// Reports a violation unless the header has this value.
     pub(super) fn says(&self, name: &str, expected: &str) -> Result<(), Flaw> {
         ensure(self.header(name) == Some(expected), || {
             format!("{name} is {:?} instead of {expected:?}", self.header(name))
         })
     }
 
-    /// A header that need not be there, but if it is, with this text.
+    /// Reports a violation if the header is present with another value.
     pub(super) fn says_if_any(&self, name: &str, expected: &str) -> Result<(), Flaw> {
         if self.header(name).is_some() {
             self.says(name, expected)
@@ -365,7 +366,7 @@ impl Reply {
         }
     }
 
-    /// The whole content, or a violation.
+    /// Reports a violation unless the body is complete and equals `expected`.
     pub(super) fn holds(&self, expected: &Bytes) -> Result<(), Flaw> {
         ensure(!self.cut && self.body == *expected, || {
             let cut = if self.cut { ", cut" } else { "" };
@@ -377,7 +378,7 @@ impl Reply {
         })
     }
 
-    /// A refusal whose document, if there is one in JSON, is the specification's with one of these codes.
+    /// Checks that a JSON body, if any, is the specified error document with one of these codes.
     pub(super) fn refuses(&self, codes: &[&str]) -> Result<(), Flaw> {
         let is_json = self
             .header("content-type")
@@ -394,7 +395,7 @@ impl Reply {
         )
     }
 
-    /// The codes of the specification's error document.
+    /// Returns the codes in the error document.
     fn error_codes(&self) -> Option<Vec<String>> {
         let document: Value = serde_json::from_slice(&self.body).ok()?;
         let errors = document.get("errors")?.as_array()?;
@@ -404,7 +405,7 @@ impl Reply {
             .collect()
     }
 
-    /// What separates the parts of a multipart body.
+    /// Returns the boundary of a multipart body.
     pub(super) fn boundary(&self) -> Option<&str> {
         let value = self.headers.get(CONTENT_TYPE)?.to_str().ok()?;
         value
@@ -414,7 +415,7 @@ impl Reply {
     }
 }
 
-/// A violation unless it `holds`.
+/// Reports a violation unless `holds` is true.
 pub(super) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result<(), Flaw> {
     if holds {
         Ok(())
@@ -423,7 +424,7 @@ pub(super) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result<()
     }
 }
 
-/// Where in `content` the body is, if it is what its `Content-Range` says.
+/// Returns the body's offset in `content`, if the body matches its `Content-Range`.
 fn part(content: &Content, reply: &Reply) -> Option<usize> {
     let range = reply.header("content-range")?.strip_prefix("bytes ")?;
     let first: usize = range.split_once('-')?.0.parse().ok()?;
@@ -433,13 +434,13 @@ fn part(content: &Content, reply: &Reply) -> Option<usize> {
     (reply.body == said).then_some(first)
 }
 
-/// A URL without its scheme and host.
+/// Strips the scheme and host from a URL.
 fn path_of(url: &str) -> &str {
     let rest = url.split_once("://").map(|(_, rest)| rest);
     rest.map_or(url, |rest| rest.find('/').map_or("/", |at| &rest[at..]))
 }
 
-/// A media type without its parameters.
+/// Strips the parameters from a media type.
 fn essence(value: &str) -> &str {
     value.split(';').next().unwrap_or_default().trim()
 }

@@ -1,4 +1,4 @@
-//! An agent on a host: `darter agent --config`, as it is installed.
+//! An agent on a host, run as `darter agent --config` like an installed one.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,26 +17,27 @@ use super::netns::Host;
 use super::runtime::Route;
 use super::world::World;
 
-/// Where an agent's proxy listens on its host; what clients are configured with.
+/// The proxy URL that clients on the agent's host use.
 pub(crate) const PROXY: &str = "http://127.0.0.1:65001";
 
 const PROXY_PORT: u16 = 65001;
 
-/// Passes standard input on as descriptor 3, which is where systemd puts sockets, and becomes the agent.
+/// Moves stdin to descriptor 3, where systemd passes sockets, and execs the agent.
 const PASS_SOCKET: &str = r#"exec 3<&0 </dev/null
 LISTEN_PID=$$ LISTEN_FDS=1 exec "$0" "$@""#;
 
-/// The ports that agents use among each other: pieces and tracker calls, and gossip.
+/// The ports between agents: one for pieces and tracker calls, one for gossip.
 pub(crate) const PEER_PORTS: [u16; 2] = [15001, 8002];
 
 pub(crate) const GOSSIP_PORT: u16 = 8002;
 
 pub(crate) const ADMIN_PORT: u16 = 15003;
 
-/// How long an agent may take to become ready: discovery's first round may fail for 3 s, and the machine be busy.
+/// Time limit for an agent to become ready. The first discovery round may take 3 s to fail, and the
+/// machine may be busy.
 const READY_DEADLINE: Duration = Duration::from_secs(40);
 
-/// What agents log, to be shown when a case fails, unless the environment says otherwise.
+/// The log level unless `DARTER_LOG` is set. Logs are shown when a case fails.
 const LOG_LEVEL: &str = "info";
 
 /// An agent on a host.
@@ -47,16 +48,17 @@ pub(crate) struct Agent {
     pub(super) dir: PathBuf,
     registry: String,
     pub(crate) config: PathBuf,
-    /// The certificate of its hijack authority, which clients on this host trust.
+    /// The certificate of its hijack CA, which clients on this host trust.
     pub(crate) ca: PathBuf,
     log: PathBuf,
-    /// The proxy's socket, where that outlives the agent.
+    /// The proxy's socket, if it outlives the agent.
     socket: Option<TcpListener>,
     daemon: Option<Daemon>,
 }
 
 impl Agent {
-    /// Makes a hijack authority and a config file for `host`. Keys of `extra` go on top of what every agent of the lab has.
+    /// Creates a hijack CA and a configuration file for `host`. Keys in `extra` override the lab's
+    /// defaults.
     pub(crate) async fn install(
         world: &World,
         host: &Host,
@@ -76,14 +78,14 @@ impl Agent {
         };
         let mut config = json!({
             "node": {"name": host.name, "cluster": "lab", "advertise": host.address.to_string()},
-            // A machine with a full disk may still run the lab.
+            // The lab must run on a nearly full disk too.
             "cache": {"dir": dir.join("cache"), "min_free": "1%"},
             "registry_mirror": {"remote": format!("{scheme}://{}", registry.name)},
             "hijack": {"cert": dir.join("ca.crt"), "key": dir.join("ca.key"), "hosts": [registry.name]},
             "registries": {registry.name: trust},
         });
         merge(&mut config, extra);
-        // JSON is YAML too.
+        // JSON is valid YAML.
         let file = dir.join("agent.yaml");
         fs::write(&file, config.to_string())?;
         let log = world.log(&format!("{}-agent", host.name));
@@ -100,7 +102,8 @@ impl Agent {
         })
     }
 
-    /// Has it read more keys in one section of its configuration, or another value, from the next start on.
+    /// Merges keys into a configuration section, or replaces its value. Takes effect at the next
+    /// start.
     pub(crate) fn configure(&self, section: &str, extra: &Value) -> Result<()> {
         let mut config: Value = serde_json::from_str(&fs::read_to_string(&self.config)?)?;
         match extra.is_object() {
@@ -110,7 +113,7 @@ impl Agent {
         Ok(fs::write(&self.config, config.to_string())?)
     }
 
-    /// Starts it, again on the same config and cache, and waits until it is ready.
+    /// Starts the agent with its existing configuration and cache, and waits until it is ready.
     pub(crate) async fn resume(&mut self) -> Result<()> {
         self.launch()?;
         let ready = || async { self.admin("/readyz").output().await.is_ok() };
@@ -126,7 +129,7 @@ impl Agent {
         result
     }
 
-    /// Starts its process and waits for nothing.
+    /// Starts the process without waiting.
     pub(crate) fn launch(&mut self) -> Result<()> {
         ensure!(self.daemon.is_none(), "{} runs already", self.host.name);
         let run = match &self.socket {
@@ -150,14 +153,15 @@ impl Agent {
         Ok(())
     }
 
-    /// Holds the proxy's socket from now on, as systemd does: clients that come while no agent runs wait for the next.
+    /// Keeps the proxy's socket open from now on, as systemd does, so that clients wait across
+    /// restarts.
     pub(crate) async fn hold_socket(&mut self) -> Result<()> {
         self.stop().await?;
         self.socket = Some(self.host.listen(PROXY_PORT)?);
         self.resume().await
     }
 
-    /// SIGKILL: no leave, no drain.
+    /// Sends SIGKILL, so the agent neither leaves the cluster nor drains.
     pub(crate) async fn kill(&mut self) -> Result<()> {
         self.daemon
             .take()
@@ -166,7 +170,7 @@ impl Agent {
             .await
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits for the exit.
     pub(crate) async fn stop(&mut self) -> Result<()> {
         self.daemon
             .take()
@@ -175,7 +179,7 @@ impl Agent {
             .await
     }
 
-    /// Freezes it (SIGSTOP) or lets it go on (SIGCONT).
+    /// Freezes (SIGSTOP) or resumes (SIGCONT) the process.
     pub(crate) fn freeze(&self, frozen: bool) -> Result<()> {
         let signal = if frozen { Signal::STOP } else { Signal::CONT };
         self.daemon
@@ -184,7 +188,7 @@ impl Agent {
             .signal(signal)
     }
 
-    /// Whether it was started and not ended by the lab.
+    /// Returns whether the lab has started the agent and not stopped it.
     pub(crate) fn is_running(&self) -> bool {
         self.daemon.is_some()
     }
@@ -193,9 +197,9 @@ impl Agent {
         Ok(self.daemon.as_ref().context("the agent does not run")?.pid)
     }
 
-    /// Whether its gossip socket is open.
+    /// Returns whether the gossip socket is open.
     pub(crate) fn gossips(&self) -> Result<bool> {
-        // The sockets of the process's network namespace, which is the host's.
+        // This lists all sockets in the host's network namespace.
         let sockets =
             fs::read_to_string(format!("/proc/{}/net/udp", self.pid()?.as_raw_nonzero()))?;
         let port = format!(":{GOSSIP_PORT:04X}");
@@ -205,7 +209,7 @@ impl Agent {
             .any(|local| local.ends_with(&port)))
     }
 
-    /// How a client on this host goes through the agent.
+    /// Returns the route through this agent for a client on its host.
     pub(crate) fn route(&self) -> Route<'_> {
         Route {
             name: &self.registry,
@@ -214,12 +218,13 @@ impl Agent {
         }
     }
 
-    /// A whole pull through this agent as a mirror, by a client that notices how it is served; see [`super::client`].
+    /// Builds a measuring client that pulls an image with this agent as its mirror; see
+    /// [`super::client`].
     pub(crate) fn client(&self, manifest: &str) -> Result<Run> {
         Order::new(&self.registry, manifest).client(&self.host)
     }
 
-    /// Whether a blob is complete in its cache.
+    /// Returns whether a blob is complete in the cache.
     pub(crate) fn has_published(&self, digest: &str) -> bool {
         let (algorithm, hex) = digest.split_once(':').unwrap_or_default();
         let shard = hex.get(..2).unwrap_or_default();
@@ -231,7 +236,8 @@ impl Agent {
             .is_file()
     }
 
-    /// `curl` of a blob from this agent as a mirror, into `file`; it fails unless all of it came.
+    /// Builds a `curl` that downloads a blob to `file` with this agent as its mirror. It fails on
+    /// truncation.
     pub(crate) fn curl_mirrored(&self, digest: &str, file: &Path) -> Run {
         let url = format!("{PROXY}/v2/lab/image/blobs/{digest}?ns={}", self.registry);
         self.host
@@ -241,7 +247,7 @@ impl Agent {
             .arg(url)
     }
 
-    /// `curl` through this agent as a proxy, as docker does it.
+    /// Builds a `curl` that uses this agent as a proxy, as docker does.
     pub(crate) fn curl_proxied(&self) -> Run {
         let run =
             self.host
@@ -254,7 +260,7 @@ impl Agent {
         Ok(Metrics::parse(&self.admin("/metrics").output().await?))
     }
 
-    /// The hosts of a blob's home and its stand-bys in rank, by this agent's word.
+    /// Returns the hosts of a blob's home and its standbys in rank order, according to this agent.
     pub(crate) async fn homes(&self, digest: &str) -> Result<Vec<Ipv4Addr>> {
         let json = self
             .admin(&format!("/api/v1/homes?digest={digest}"))
@@ -275,7 +281,7 @@ impl Agent {
     }
 }
 
-/// An agent's counters at one moment.
+/// A snapshot of an agent's metrics.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
     /// By name, summed over all labels.
@@ -283,11 +289,11 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Reads the text format of Prometheus.
+    /// Parses the Prometheus text format.
     pub(crate) fn parse(text: &str) -> Self {
         let mut totals = BTreeMap::new();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
-            // Labels may hold blanks, values do not; timestamps are not used.
+            // Labels may contain spaces, but values do not. There are no timestamps.
             let Some((series, value)) = line.rsplit_once(' ') else {
                 continue;
             };
@@ -297,7 +303,7 @@ impl Metrics {
         Self { totals }
     }
 
-    /// What was counted after `before`, an earlier moment of the same agent.
+    /// Returns the increase since `before`, an earlier snapshot of the same agent.
     pub(crate) fn since(mut self, before: &Self) -> Self {
         for (name, total) in &mut self.totals {
             *total -= before.totals.get(name).copied().unwrap_or(0.0);
@@ -305,7 +311,7 @@ impl Metrics {
         self
     }
 
-    /// A counter's or gauge's value, summed over its labels; 0 where nothing was counted.
+    /// Returns a counter or gauge summed over its labels, or 0 if it is absent.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
     pub(crate) fn total(&self, name: &str) -> u64 {
         self.totals.get(name).copied().unwrap_or(0.0) as u64
@@ -326,13 +332,13 @@ impl Metrics {
         self.total("darter_peer_sent_bytes_total")
     }
 
-    /// How often the swarm was given up on.
+    /// The number of fallbacks from the swarm to the registry.
     pub(crate) fn fallbacks(&self) -> u64 {
         self.total("darter_fallbacks_total")
     }
 }
 
-/// Puts the keys of `extra` over those of `config`, one level deep.
+/// Overwrites the top-level keys of `config` with those of `extra`.
 pub(super) fn merge(config: &mut Value, extra: &Value) {
     if let (Some(config), Some(extra)) = (config.as_object_mut(), extra.as_object()) {
         config.extend(extra.clone());

@@ -1,4 +1,4 @@
-//! What a host sends and receives, as whoever sits on the wire reads it.
+//! Packet capture, which shows a host's traffic as an eavesdropper sees it.
 
 use std::net::Ipv4Addr;
 use std::ops::Range;
@@ -11,23 +11,23 @@ use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, eth, recv, 
 
 use super::netns::Host;
 
-/// What the kernel keeps until it is read: some times what a case sends. What exceeds it is lost.
+/// The kernel buffer size, several times a case's traffic. Packets beyond it are lost.
 const KEPT_BYTES: usize = 512 << 20;
 
-/// The largest packet, as segmentation offload hands it over.
+/// The largest packet with segmentation offload.
 const PACKET_BYTES_MAX: usize = 64 << 10;
 
-/// Where an IPv4 header says from whom to whom.
+/// The source and destination addresses in an IPv4 header.
 const ADDRESSES: Range<usize> = 12..20;
 
-/// A socket that gets a copy of every packet of a host.
+/// A socket that receives a copy of every packet of a host.
 #[derive(Debug)]
 pub(crate) struct Capture(OwnedFd);
 
 impl Capture {
     pub(crate) fn start(host: &Host) -> Result<Self> {
         host.open(|| {
-            // Without the link's header, whatever the link.
+            // `DGRAM` strips the link-layer header.
             let socket = socket_with(
                 AddressFamily::PACKET,
                 SocketType::DGRAM,
@@ -39,7 +39,7 @@ impl Capture {
         })
     }
 
-    /// The packets since the last time, those of other protocols than IPv4 apart.
+    /// Returns the IPv4 packets since the last call.
     pub(crate) fn read(&self) -> Result<Vec<Packet>> {
         let (mut packets, mut buffer) = (Vec::new(), vec![0; PACKET_BYTES_MAX]);
         loop {
@@ -60,7 +60,7 @@ impl Capture {
 pub(crate) struct Packet(pub(crate) Vec<u8>);
 
 impl Packet {
-    /// Whether it goes from one of two hosts to the other.
+    /// Returns whether the packet travels between the two hosts, in either direction.
     pub(crate) fn is_between(&self, one: Ipv4Addr, other: Ipv4Addr) -> bool {
         let ends = self.0.get(ADDRESSES);
         ends == Some(&[one.octets(), other.octets()].concat()[..])

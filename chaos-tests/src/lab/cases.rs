@@ -1,4 +1,4 @@
-//! What the lab tries, in the order in which it is run: the lab itself first, then real clients, then trouble.
+//! The lab's cases in execution order: the lab itself, then real clients, then faults.
 
 mod calm;
 mod cluster;
@@ -41,15 +41,15 @@ use anyhow::Result;
 use super::world::World;
 use super::{kubernetes as servers, node, systemd};
 
-/// What a case found, in figures, for the line that reports it.
+/// A running case, which yields the figures for its report line.
 pub(crate) type Found<'a> = Pin<Box<dyn Future<Output = Result<String>> + 'a>>;
 
-/// One thing that the lab tries.
+/// A lab case.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Case {
-    /// Name, which a filter is matched against.
+    /// The name that filters match against.
     pub(crate) name: &'static str,
-    /// Programs beyond those that every case needs.
+    /// Required programs in addition to the common ones.
     pub(crate) tools: &'static [&'static str],
     pub(crate) run: for<'a> fn(&'a mut World) -> Found<'a>,
 }
@@ -68,7 +68,7 @@ pub(crate) const TOOLS: [&str; 9] = [
 ];
 
 const DOCKER: &[&str] = &["docker", "dockerd", "containerd", "runc"];
-/// The last three for the packages, and a Debian to install them in.
+/// The last three unpack the packages and create a Debian to install them in.
 const SHIPPED: &[&str] = &[
     "docker",
     "dockerd",
@@ -82,7 +82,7 @@ const CONTAINERD: &[&str] = &["containerd", "ctr", "runc"];
 const CONTAINERS: &[&str] = &["podman", "buildah", "runc"];
 const BOTH: &[&str] = &["docker", "dockerd", "containerd", "ctr", "runc"];
 
-/// What the agent passes, and what is run where no filter names anything.
+/// The cases that run without a filter.
 pub(crate) const CASES: &[Case] = &[
     Case {
         name: "direct",
@@ -271,10 +271,15 @@ pub(crate) const CASES: &[Case] = &[
     },
 ];
 
-/// What is run only where a filter names it: the pulls of fifty agents and the files of ten, which two cores do not carry within
-/// the bounds; a hundred agents at rest, twenty restarts under real runtimes and gossip that loses a tenth, which take minutes; a
-/// disk that stalls, which takes loop devices; the units, which take a machine on which a second systemd can boot; packages and
-/// image, which take what `cargo xtask package` makes; and what takes the servers of Kubernetes or the toolchain of another language.
+/// The cases that run only when a filter names them:
+///
+/// - Pulls by fifty agents and files for ten, which miss their bounds on two cores.
+/// - A hundred idle agents, twenty restarts under real runtimes and lossy gossip, which take
+///   minutes.
+/// - A stalling disk, which needs loop devices.
+/// - The systemd units, which need a machine that can boot a second systemd.
+/// - Packages and the image, which need the output of `cargo xtask package`.
+/// - Cases that need the Kubernetes servers or another language's toolchain.
 pub(crate) const ON_DEMAND: &[Case] = &[
     Case {
         name: "many",

@@ -1,4 +1,4 @@
-//! The registry's certificate authority, made anew for each world.
+//! The registry's CA, generated anew for each world.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
-/// Files in PEM.
+/// Paths of PEM files.
 #[derive(Clone, Debug)]
 pub(crate) struct RegistryCertificates {
-    /// Whoever trusts this trusts the registry.
+    /// The CA certificate that clients must trust.
     pub(crate) ca: PathBuf,
     pub(crate) certificate: PathBuf,
     pub(crate) key: PathBuf,
 }
 
 impl RegistryCertificates {
-    /// Writes a new authority's certificate, and one leaf with its key for `addresses`, into `dir`.
+    /// Writes a new CA certificate, and a leaf certificate for `addresses` with its key, to `dir`.
     pub(crate) fn generate(dir: &Path, addresses: &[Ipv4Addr]) -> Result<Self> {
         let files = Self {
             ca: dir.join("registry-ca.crt"),

@@ -1,7 +1,7 @@
-//! A client that notices how it is served: it pulls an image through its agent as a mirror, or from the registry itself,
-//! like docker with three blobs at a time, checks every digest, tries nothing twice, and tells how long it waited for bytes.
+//! A measuring client. It pulls an image through its agent's mirror or from the registry, three
+//! blobs at a time like docker. It verifies every digest, never retries, and reports its waits.
 //!
-//! Curl says what came and not when; real clients try again by themselves, which hides what they were put through.
+//! curl does not report when bytes arrive, and real clients hide faults by retrying.
 
 mod fetch;
 pub(crate) mod http;
@@ -20,57 +20,57 @@ use super::cpu::Ticks;
 use super::image::Image;
 use super::netns::Host;
 
-/// How long a pull may take. Over the links of the lab it takes some seconds; what disturbs it adds up to half a minute,
-/// and a machine that is busy otherwise slows all of it.
+/// Time limit for a pull. It takes seconds on the lab's links, faults add up to half a minute, and
+/// a busy machine slows both.
 const PULL_DEADLINE: Duration = Duration::from_secs(150);
 
-/// What a client is told.
+/// A client's instructions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     /// The registry's name in image names.
     pub(crate) registry: String,
     pub(crate) manifest: String,
-    /// Whether the registry is asked, over plain HTTP, and not the local agent.
+    /// Whether to use the registry over plain HTTP instead of the local agent.
     pub(crate) direct: bool,
-    /// Whether only config and last layer are asked for: a node may hold the others.
+    /// Whether to request only the config and the last layer, as if the node had the others.
     pub(crate) last_layer_only: bool,
-    /// When to begin, so that clients on many hosts do it together; None for at once.
+    /// The start time, which synchronises clients on many hosts. `None` starts at once.
     pub(crate) at: Option<SystemTime>,
 }
 
-/// One blob as the client got it, with the digest that it should have.
+/// A received blob, with its expected digest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Received {
     pub(crate) digest: String,
     pub(crate) bytes: u64,
-    /// From the request to the first byte of the body.
+    /// Time from the request to the first byte of the body.
     pub(crate) first_byte: Duration,
     /// The longest wait for a further byte of the body.
     pub(crate) longest_gap: Duration,
 }
 
-/// A whole pull.
+/// The result of a pull.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Pulled {
-    /// Config and layers, in the manifest's order, of those that were asked for.
+    /// The requested config and layers, in manifest order.
     pub(crate) blobs: Vec<Received>,
-    /// When the manifest was asked for.
+    /// The time of the manifest request.
     pub(crate) began: SystemTime,
-    /// From the manifest's request to the last byte.
+    /// Time from the manifest request to the last byte.
     pub(crate) took: Duration,
 }
 
-/// Clients on several nodes, under way or done.
+/// Running or finished clients on several nodes.
 #[derive(Debug)]
 pub(crate) struct Pulls {
     running: JoinSet<(usize, Result<Pulled>)>,
-    /// By node; None where the client is under way.
+    /// Results by node, or `None` while the client runs.
     ended: BTreeMap<usize, Option<Result<Pulled>>>,
     pub(crate) began: Ticks,
 }
 
 impl Order {
-    /// A whole pull through the local agent, at once.
+    /// An order to pull the whole image through the local agent, starting at once.
     pub(crate) fn new(registry: &str, manifest: &str) -> Self {
         let (registry, manifest) = (registry.to_owned(), manifest.to_owned());
         Self {
@@ -82,7 +82,7 @@ impl Order {
         }
     }
 
-    /// The client on `host` that does it.
+    /// Builds the client command for `host`.
     pub(crate) fn client(&self, host: &Host) -> Result<Run> {
         Ok(host
             .run_inside("client")?
@@ -92,12 +92,12 @@ impl Order {
 }
 
 impl Pulled {
-    /// Waits for a client; any error of any blob is one of the pull.
+    /// Runs a client to completion. An error on any blob fails the pull.
     pub(crate) async fn by(client: Run) -> Result<Self> {
         serde_json::from_str(&client.output().await?).context("not what a client prints")
     }
 
-    /// Checks that all of `image` came.
+    /// Checks that all of `image` arrived.
     pub(crate) fn check(&self, image: &Image) -> Result<()> {
         let got = self.blobs.iter().map(|blob| (&blob.digest, blob.bytes));
         ensure!(
@@ -109,7 +109,7 @@ impl Pulled {
 }
 
 impl Pulls {
-    /// Starts clients, by node. With `image`, each has to name all blobs of it in the end.
+    /// Starts the clients. If `image` is given, each must report all its blobs.
     pub(crate) fn begin(clients: BTreeMap<usize, Run>, image: Option<&Image>) -> Result<Self> {
         let ended = clients.keys().map(|node| (*node, None)).collect();
         let pulls = clients.into_iter().map(|(node, client)| {
@@ -131,7 +131,7 @@ impl Pulls {
         })
     }
 
-    /// Waits for the clients of `whose`. An error names every one of them that failed.
+    /// Waits for the clients that `whose` selects. The error lists all that failed.
     pub(crate) async fn finish(&mut self, whose: impl Fn(usize) -> bool) -> Result<()> {
         while self
             .ended
@@ -157,7 +157,7 @@ impl Pulls {
         Ok(())
     }
 
-    /// What the clients of `whose` got that have finished.
+    /// Returns the results of the finished clients that `whose` selects.
     pub(crate) fn finished(&self, whose: impl Fn(usize) -> bool) -> Vec<Pulled> {
         let of_these = self.ended.iter().filter(|(node, _)| whose(**node));
         of_these
@@ -166,12 +166,12 @@ impl Pulls {
     }
 }
 
-/// Everybody but these.
+/// Selects all nodes except `these`.
 pub(crate) fn all_but(these: &[usize]) -> impl Fn(usize) -> bool + use<'_> {
     |node| !these.contains(&node)
 }
 
-/// Waits until the clock shows `at`; not at all where that is past.
+/// Sleeps until `at`, unless it is in the past.
 pub(crate) async fn wait_until(at: SystemTime) {
     tokio::time::sleep(at.duration_since(SystemTime::now()).unwrap_or_default()).await;
 }

@@ -1,4 +1,4 @@
-//! A number of agents that know each other.
+//! A cluster of agents.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -18,25 +18,25 @@ use super::netns::Host;
 use super::runtime::Route;
 use super::world::World;
 
-/// How long a handful may take until all know all.
+/// Time limit for a small cluster to reach full membership.
 const CLUSTER_DEADLINE: Duration = Duration::from_secs(30);
 
-/// What agents are told where nobody pulls.
+/// A placeholder registry for cases without pulls.
 pub(crate) const NO_REGISTRY: Route<'_> = Route {
     name: "registry.lab",
     ca: None,
     proxy: None,
 };
 
-/// A number of agents that know each other through the first, in front of one registry.
+/// Agents in front of one registry, which find each other through the first.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    /// The agents; the first is everybody's seed.
+    /// The agents. The first is the seed of all others.
     pub(crate) agents: Vec<Agent>,
 }
 
 impl Cluster {
-    /// Starts `count` agents on new hosts `h1`, `h2`, ... and waits until all know all.
+    /// Starts `count` agents on new hosts `h1`, `h2`, ... and waits for full membership.
     pub(crate) async fn start(
         world: &mut World,
         registry: Route<'_>,
@@ -47,7 +47,7 @@ impl Cluster {
         Self::on(world, &hosts, registry, extra).await
     }
 
-    /// Starts an agent on each of these hosts and waits until all know all.
+    /// Starts an agent on each host and waits for full membership.
     pub(crate) async fn on(
         world: &World,
         hosts: &[Host],
@@ -60,7 +60,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// [`Cluster::on`] without starting anybody.
+    /// Like [`Cluster::on`], but does not start the agents.
     pub(crate) async fn install(
         world: &World,
         hosts: &[Host],
@@ -79,7 +79,7 @@ impl Cluster {
         })
     }
 
-    /// Which agents are a blob's home and its stand-bys, in rank, as indices.
+    /// Returns the indices of a blob's home and its standbys, in rank order.
     pub(crate) async fn homes(&self, digest: &str) -> Result<Vec<usize>> {
         let teller = self
             .agents
@@ -102,7 +102,7 @@ impl Cluster {
         self.agents.iter().map(|agent| &agent.host)
     }
 
-    /// Kills several agents at the same moment; see [`Agent::kill`].
+    /// Kills several agents at once; see [`Agent::kill`].
     pub(crate) async fn kill(&mut self, victims: &[usize]) -> Result<()> {
         let agents = self
             .agents
@@ -114,7 +114,7 @@ impl Cluster {
             .map(drop)
     }
 
-    /// Keeps the first half of the agents and the others from each other, until [`Cluster::reunite`].
+    /// Partitions the agents into two halves, until [`Cluster::reunite`].
     pub(crate) async fn part(&self) -> Result<()> {
         let (left, right) = self.agents.split_at(self.agents.len() / 2);
         let others: Vec<Ipv4Addr> = right.iter().map(|agent| agent.host.address).collect();
@@ -129,7 +129,7 @@ impl Cluster {
         try_join_all(left.map(Host::reunite)).await.map(drop)
     }
 
-    /// Has all agents begin anew: without a cache, and without anybody that they knew.
+    /// Restarts all agents with empty caches and no remembered members.
     pub(crate) async fn renew(&mut self) -> Result<()> {
         try_join_all(self.agents.iter_mut().map(Agent::kill)).await?;
         for agent in &self.agents {
@@ -158,12 +158,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// CPU time that all agents have used.
+    /// Returns the total CPU time of all agents.
     pub(crate) fn used(&self) -> Result<Duration> {
         self.agents.iter().map(|agent| used_by(agent.pid()?)).sum()
     }
 
-    /// What each running agent counts at the moment, by its index.
+    /// Returns the metrics of each running agent, by index.
     pub(crate) async fn metrics(&self) -> Result<BTreeMap<usize, Metrics>> {
         let mut all = BTreeMap::new();
         for (index, agent) in self
@@ -178,7 +178,7 @@ impl Cluster {
     }
 }
 
-/// Makes the secret of a cluster; one per world. Agents take none that others may read.
+/// Creates the world's cluster secret. Agents reject a secret that other users can read.
 pub(crate) async fn secret(world: &World) -> Result<PathBuf> {
     let path = world.directory("cluster")?.join("secret");
     fs::write(&path, Run::new(&world.darter).arg("secret").output().await?)?;

@@ -1,4 +1,4 @@
-//! Running other programs: always with a deadline, never with this machine's environment.
+//! Runs external programs, always with a deadline and a clean environment.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
@@ -12,20 +12,20 @@ use anyhow::{Context as _, Result, bail};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-/// What a command may take unless it says otherwise: `ip`, `curl` and the like answer at once, so this is only for a
-/// machine that is busy compiling.
+/// The default deadline. `ip`, `curl` and the like finish at once, so it only matters on a machine
+/// that is busy compiling.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How often a condition is looked at while waiting for it.
+/// The polling interval for conditions.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How much of a failed command's output goes into the error, in bytes from its end.
+/// The number of trailing output bytes to include in a failed command's error.
 const OUTPUT_SHOWN_BYTES: usize = 2000;
 
-/// Where Debian keeps the tools; a plain user's PATH often lacks the second half.
+/// Debian's tool directories. A normal user's PATH often lacks the second half.
 const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
 
-/// A program about to be run.
+/// A command builder.
 #[derive(Debug)]
 pub(crate) struct Run {
     command: Command,
@@ -33,17 +33,17 @@ pub(crate) struct Run {
     deadline: Duration,
 }
 
-/// What a finished program left.
+/// The result of a finished program.
 #[derive(Debug)]
 pub(crate) struct Finished {
-    /// Exit code; -1 after a signal.
+    /// The exit code, or -1 after a signal.
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
 impl Run {
-    /// A command with an environment of nothing but PATH.
+    /// Creates a command whose environment contains only PATH.
     pub(crate) fn new(program: impl AsRef<OsStr>) -> Self {
         let shown = program.as_ref().to_string_lossy().into_owned();
         let mut command = Command::new(program);
@@ -69,7 +69,7 @@ impl Run {
         args.into_iter().fold(self, Self::arg)
     }
 
-    /// Gives it an open file or socket as its standard input, which is nothing otherwise.
+    /// Uses an open file or socket as stdin, which is empty by default.
     pub(crate) fn stdin(mut self, input: OwnedFd) -> Self {
         self.command.stdin(input);
         self
@@ -85,7 +85,8 @@ impl Run {
         self
     }
 
-    /// Runs it to its end, whatever its exit code; an error if it cannot start or misses the deadline.
+    /// Runs the command to completion with any exit code. Fails if it cannot start or misses the
+    /// deadline.
     pub(crate) async fn finish(mut self) -> Result<Finished> {
         let shown = self.shown;
         self.command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -100,7 +101,8 @@ impl Run {
         })
     }
 
-    /// Runs it and returns its standard output; any exit code but 0 is an error that shows what it printed.
+    /// Runs the command and returns its stdout. A non-zero exit code is an error that includes the
+    /// output.
     pub(crate) async fn output(self) -> Result<String> {
         let shown = self.shown.clone();
         let finished = self.finish().await?;
@@ -115,7 +117,8 @@ impl Run {
         Ok(finished.stdout)
     }
 
-    /// Starts it with both outputs appended to `log`. The caller owns the process; see [`crate::lab::daemon`].
+    /// Spawns the command with both outputs appended to `log`. The caller owns the process; see
+    /// [`crate::lab::daemon`].
     pub(super) fn spawn(mut self, log: &Path) -> Result<tokio::process::Child> {
         let file = std::fs::File::options()
             .create(true)
@@ -128,7 +131,7 @@ impl Run {
     }
 }
 
-/// Waits until `condition` holds. The error says `what` was waited for.
+/// Waits until `condition` holds. `what` describes it in the timeout error.
 pub(crate) async fn wait_for<F: Future<Output = bool>>(
     what: &str,
     deadline: Duration,
@@ -146,14 +149,14 @@ pub(crate) async fn wait_for<F: Future<Output = bool>>(
     }
 }
 
-/// What was built with this program: Cargo puts all binaries of a profile next to each other.
+/// Returns the path of a sibling binary. Cargo puts all binaries of a profile in one directory.
 pub(crate) fn beside(name: &str) -> PathBuf {
     std::env::current_exe()
         .unwrap_or_default()
         .with_file_name(name)
 }
 
-/// A path of the command line, for clap.
+/// A clap parser that makes a path absolute.
 pub(crate) fn absolute(path: &str) -> std::io::Result<PathBuf> {
     std::path::absolute(path)
 }

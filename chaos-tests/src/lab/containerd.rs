@@ -1,4 +1,4 @@
-//! A containerd of a host's own, and `ctr` against it.
+//! A per-host containerd, controlled with `ctr`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,16 +14,16 @@ use super::netns::Host;
 use super::runtime::{PULL_DEADLINE, RUN_DEADLINE, Runtime};
 use super::world::World;
 
-/// How long containerd may take to answer.
+/// Time limit for containerd to start.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Its configuration, below /etc.
+/// The configuration file, relative to /etc.
 pub(crate) const CONFIG: &str = "containerd/config.toml";
 
-/// The registries' folders, below /etc.
+/// The directory of per-registry settings, relative to /etc.
 pub(crate) const HOSTS: &str = "containerd/certs.d";
 
-/// A containerd.
+/// A running containerd.
 #[derive(Debug)]
 pub(crate) struct Containerd {
     etc: Etc,
@@ -32,8 +32,8 @@ pub(crate) struct Containerd {
 }
 
 impl Containerd {
-    /// Starts one on `host` whose images of `registry` come from `mirror`, which is asked with `?ns=`. Without `ca` the
-    /// registry itself is not trusted, so that a pull which goes around the mirror fails.
+    /// Starts a containerd on `host` that pulls images of `registry` from `mirror`, with `?ns=`.
+    /// Without `ca` it does not trust the registry, so a pull that bypasses the mirror fails.
     pub(crate) async fn start(
         world: &World,
         host: &Host,
@@ -53,12 +53,12 @@ impl Containerd {
         Self::start_configured(world, host, &etc).await
     }
 
-    /// What its `config.toml` has to say so that it gets in the way of no other containerd of the machine.
+    /// Returns a `config.toml` that does not conflict with other containerds on the machine.
     pub(crate) fn config(world: &World, host: &Host) -> Result<String> {
         let dir = world.directory(&format!("{}-containerd", host.name))?;
         let path =
             |file: &str| serde_json::Value::from(dir.join(file).to_string_lossy().into_owned());
-        // A JSON string is a TOML string as well.
+        // A JSON string is also a valid TOML string.
         Ok(format!(
             "version = 2\nroot = {}\nstate = {}\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n\
              [grpc]\naddress = {}\n[ttrpc]\naddress = {}\n\
@@ -70,7 +70,7 @@ impl Containerd {
         ))
     }
 
-    /// The `config.toml` that containerd writes itself, with other paths for its own files.
+    /// Returns containerd's default `config.toml`, with its paths moved into the world.
     pub(crate) async fn default_config(world: &World, host: &Host) -> Result<String> {
         let dir = world
             .directory(&format!("{}-containerd", host.name))?
@@ -86,7 +86,8 @@ impl Containerd {
             .replace("/var/lib/containerd", &format!("{dir}/root")))
     }
 
-    /// Starts one on `host` that is configured by `etc`, which has [`Containerd::config`] or [`Containerd::default_config`] as [`CONFIG`].
+    /// Starts a containerd on `host` with the files in `etc`, whose [`CONFIG`] comes from
+    /// [`Containerd::config`] or [`Containerd::default_config`].
     pub(crate) async fn start_configured(world: &World, host: &Host, etc: &Etc) -> Result<Self> {
         let name = format!("{}-containerd", host.name);
         let dir = world.directory(&name)?;
@@ -102,7 +103,7 @@ impl Containerd {
         started.map(|()| containerd)
     }
 
-    /// Where it keeps blobs.
+    /// Returns the directory of its blobs.
     pub(crate) fn blobs(&self) -> PathBuf {
         self.dir.join("root/io.containerd.content.v1.content/blobs")
     }
@@ -120,7 +121,7 @@ impl Containerd {
             .map(drop)
     }
 
-    /// Pulls an image as a kubelet does: `PullImage` of the CRI, which is gRPC.
+    /// Pulls an image as a kubelet does, with the CRI's gRPC call `PullImage`.
     pub(crate) async fn pull_as_kubernetes(&self, name: &str) -> Result<()> {
         // PullImageRequest{image: ImageSpec{image: name}}, each a field 1 with a length below 128.
         let field = |value: &[u8]| {
@@ -163,7 +164,7 @@ impl Containerd {
         Ok(())
     }
 
-    /// `ctr` fetches by itself, so it runs inside the host.
+    /// Builds a `ctr` command. It runs inside the host because `ctr` fetches images itself.
     fn ctr<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Run {
         self.etc
             .run("ctr")

@@ -1,4 +1,4 @@
-//! podman and buildah: clients without a daemon, which read registries as CRI-O does.
+//! podman and buildah: daemonless clients that share CRI-O's registry configuration.
 
 use std::path::PathBuf;
 
@@ -11,20 +11,19 @@ use super::netns::Host;
 use super::runtime::{PULL_DEADLINE, RUN_DEADLINE, Runtime};
 use super::world::World;
 
-/// Images of whatever origin are taken: who signed them is nobody's business here.
+/// Accepts any image, since signatures are irrelevant here.
 const POLICY: &str = r#"{"default": [{"type": "insecureAcceptAnything"}]}"#;
 
-/// podman raises these otherwise, which a lab inside a container may not.
+/// podman otherwise raises these limits, which is not permitted inside a container.
 const LIMITS: [&str; 2] = ["--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024"];
 
-/// Which of the two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tool {
     Podman,
     Buildah,
 }
 
-/// One of the two with a storage of its own, on a host with an /etc of its own.
+/// podman or buildah with its own storage, on a host with its own /etc.
 #[derive(Debug)]
 pub(crate) struct Containers {
     tool: Tool,
@@ -42,7 +41,7 @@ impl Tool {
 }
 
 impl Containers {
-    /// Nothing is started. Registries are what `etc` says.
+    /// Prepares the tool without starting anything. `etc` configures the registries.
     pub(crate) fn new(world: &World, host: &Host, etc: &Etc, tool: Tool) -> Result<Self> {
         etc.write("containers/policy.json", POLICY)?;
         let dir = world.directory(&format!("{}-{}", host.name, tool.program()))?;
@@ -68,7 +67,7 @@ impl Containers {
             .arg(self.dir.join("run"))
             .args(["--storage-driver", "overlay"]);
         match self.tool {
-            // What it keeps besides images would be the machine's otherwise.
+            // podman would otherwise keep its other state in the machine's directories.
             Tool::Podman => run
                 .arg("--tmpdir")
                 .arg(self.dir.join("tmp"))
@@ -88,7 +87,7 @@ impl Runtime for Containers {
             .map(drop)
     }
 
-    /// buildah runs no containers of images.
+    /// buildah cannot run an image, so only its image ID is checked.
     async fn verify(&self, name: &str, image: &Image) -> Result<()> {
         let inspect = match self.tool {
             Tool::Podman => ["image", "inspect", "--format", "sha256:{{.Id}}", name],

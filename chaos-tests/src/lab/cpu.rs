@@ -1,5 +1,5 @@
-//! How busy the machine is, and with what: on one with two cores, a figure about time says little without it. And what a
-//! process takes of it.
+//! CPU and memory use of the machine and of single processes. On two cores, timings mean little
+//! without the load.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use rustix::process::Pid;
 
-/// Ticks per second in what /proc says: the same on every architecture that the agent is built for.
+/// The tick rate in /proc, which is the same on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Ticks of all cores since the machine started, whoever used them.
+/// The ticks of all cores since boot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticks {
     all: u64,
@@ -19,12 +19,12 @@ pub(crate) struct Ticks {
 }
 
 impl Ticks {
-    /// As of now.
+    /// Takes a snapshot.
     pub(crate) fn now() -> Result<Self> {
         Self::read(&fs::read_to_string("/proc/stat")?).context("an odd /proc/stat")
     }
 
-    /// The share of the cores' time that was used since, 0 to 1.
+    /// Returns the CPU utilisation since the snapshot, from 0 to 1.
     pub(crate) fn busy_since(self) -> Result<f64> {
         let now = Self::now()?;
         let (all, idle) = (
@@ -34,19 +34,20 @@ impl Ticks {
         Ok(1.0 - idle as f64 / all.max(1) as f64)
     }
 
-    /// Ticks of all cores that passed since, idle ones included.
+    /// Returns the ticks of all cores since the snapshot, including idle ones.
     pub(crate) fn passed_since(self) -> Result<u64> {
         Ok(Self::now()?.all.saturating_sub(self.all))
     }
 
-    /// CPU time that was used since by anybody, over all cores, in seconds.
+    /// Returns the CPU seconds that the whole machine has used since the snapshot.
     pub(crate) fn used_since(self) -> Result<f64> {
         Ok(self.busy_since()? * self.passed_since()? as f64 / TICKS_PER_SECOND)
     }
 
     fn read(text: &str) -> Option<Self> {
         let line = text.lines().next()?.strip_prefix("cpu ")?;
-        // user, nice, system, idle, waiting for disks, interrupts, and what follows is counted in these or taken away.
+        // The fields start with user, nice, system, idle, iowait and interrupts. The later ones are
+        // stolen time or already counted.
         let ticks: Vec<u64> = line
             .split_whitespace()
             .map(str::parse)
@@ -59,36 +60,36 @@ impl Ticks {
     }
 }
 
-/// CPU time that a process has used since it was started, its own and the kernel's on its behalf.
+/// Returns a process's total user and kernel time.
 pub(crate) fn used_by(pid: Pid) -> Result<Duration> {
     times_of(pid).map(|(own, kernel)| own + kernel)
 }
 
-/// The same in two: its own, and the kernel's on its behalf, to which in a lab also belongs much of what its packets take on
-/// their way through other hosts.
+/// Returns a process's user and kernel time separately. In the lab, kernel time includes much of
+/// the cost of forwarding its packets through other hosts.
 pub(crate) fn times_of(pid: Pid) -> Result<(Duration, Duration)> {
     let stat = Stat::of(pid)?;
     let seconds = |ticks: u64| Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND);
     Ok((seconds(stat.own), seconds(stat.kernel)))
 }
 
-/// When a process was started, in seconds since the machine was.
+/// Returns a process's start time in seconds since boot.
 pub(crate) fn started(pid: Pid) -> Result<f64> {
     Ok(Stat::of(pid)?.started as f64 / TICKS_PER_SECOND)
 }
 
-/// Seconds since the machine was started.
+/// Returns the seconds since boot.
 pub(crate) fn uptime() -> Result<f64> {
     let text = fs::read_to_string("/proc/uptime")?;
     Ok(text.split(' ').next().unwrap_or_default().parse()?)
 }
 
-/// The most memory that a process has had in use, in bytes.
+/// Returns a process's peak resident memory in bytes.
 pub(crate) fn peak_memory_bytes(pid: Pid) -> Result<u64> {
     memory_of(pid, "VmHWM:")
 }
 
-/// The memory that a process has in use, in bytes.
+/// Returns a process's resident memory in bytes.
 pub(crate) fn memory_bytes(pid: Pid) -> Result<u64> {
     memory_of(pid, "VmRSS:")
 }
@@ -103,7 +104,7 @@ fn bytes_of(status: &str, field: &str) -> Option<u64> {
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? << 10)
 }
 
-/// CPU time of this process and all that descend from it, those that have ended included.
+/// The CPU time of this process and all its descendants, including those that have exited.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tree {
     ticks: u64,
@@ -111,11 +112,11 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// As of now.
+    /// Takes a snapshot.
     pub(crate) fn now() -> Result<Self> {
         let mut stats = BTreeMap::new();
         for entry in fs::read_dir("/proc")?.flatten() {
-            // A process may end while it is looked at; then its parent has its time.
+            // If a process exits during the scan, its parent inherits its time.
             let Ok(text) = fs::read_to_string(entry.path().join("stat")) else {
                 continue;
             };
@@ -129,27 +130,27 @@ impl Tree {
         })
     }
 
-    /// The share of the cores' time that the tree has used since, 0 to 1. What the kernel does for its packets outside of
-    /// any process is not in it.
+    /// Returns the tree's CPU utilisation since the snapshot, from 0 to 1. Packet processing
+    /// outside any process is not included.
     pub(crate) fn busy_since(self) -> Result<f64> {
         let used = Self::now()?.ticks.saturating_sub(self.ticks);
         Ok(used as f64 / self.machine.passed_since()?.max(1) as f64)
     }
 
-    /// The share of the cores' time that anybody has used since, 0 to 1.
+    /// Returns the machine's CPU utilisation since the snapshot, from 0 to 1.
     pub(crate) fn machine_busy_since(self) -> Result<f64> {
         self.machine.busy_since()
     }
 }
 
-/// What a line of /proc/PID/stat says, times in ticks.
+/// The fields of /proc/PID/stat, with times in ticks.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Stat {
     pid: u32,
     parent: u32,
     own: u64,
     kernel: u64,
-    /// Used by the children that it has waited for.
+    /// The time of reaped children.
     children: u64,
     started: u64,
 }
@@ -161,7 +162,7 @@ impl Stat {
     }
 
     fn read(text: &str) -> Option<Self> {
-        // The program's name is in brackets and may hold any.
+        // The program name is in parentheses and may contain more of them.
         let (pid, rest) = (
             text.split(' ').next()?.parse().ok()?,
             text.rsplit_once(')')?.1,

@@ -1,4 +1,4 @@
-//! A long-running program of the lab: started with a log, stopped by its process id.
+//! A long-running program, started with a log file and stopped by its process ID.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::command::Run;
 
-/// How long a daemon may take to end after SIGTERM: dockerd stops its own containerd first, which takes a few seconds.
+/// Time limit for an exit after SIGTERM. dockerd needs a few seconds to stop its containerd first.
 const STOP_DEADLINE: Duration = Duration::from_secs(20);
 
 /// A running daemon. Dropping it kills it.
@@ -43,7 +43,7 @@ impl Daemon {
         kill_process(self.pid, signal).with_context(|| format!("cannot signal {}", self.name))
     }
 
-    /// An error, with the end of the log, once the daemon has ended by itself.
+    /// Fails with the end of the log if the daemon has exited on its own.
     pub(crate) fn check(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
             bail!(
@@ -55,7 +55,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// SIGTERM, then SIGKILL if that does not help in time (which is an error, as it is for an init system).
+    /// Sends SIGTERM, then SIGKILL after the deadline. As in an init system, needing SIGKILL is an
+    /// error.
     pub(crate) async fn stop(mut self) -> Result<()> {
         if self.child.try_wait()?.is_some() {
             return Ok(());
@@ -69,7 +70,7 @@ impl Daemon {
         bail!("{name} did not end within {STOP_DEADLINE:?} of SIGTERM")
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Sends SIGKILL and waits for the exit.
     pub(crate) async fn kill(mut self) -> Result<()> {
         self.child
             .kill()
@@ -78,10 +79,10 @@ impl Daemon {
     }
 }
 
-/// How much of a line is shown, in characters.
+/// Log lines are truncated to this many characters.
 const LINE_CHARS_MAX: usize = 400;
 
-/// The last `lines` lines of a log, the long ones shortened.
+/// Returns the last `lines` lines of a log, truncating long ones.
 pub(crate) fn log_tail(log: &Path, lines: usize) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);

@@ -1,4 +1,5 @@
-//! A Debian in a folder of its own, made by debootstrap: what is installed there is not installed on this machine.
+//! A Debian chroot created by debootstrap, so that packages can be installed without affecting the
+//! machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,16 +10,17 @@ use anyhow::{Context as _, Result};
 use super::command::Run;
 use super::world::World;
 
-/// The release that is installed: the one whose docker the lab runs.
+/// The release whose docker the lab runs.
 const RELEASE: &str = "bookworm";
 
-/// Beyond what every Debian has: who makes users, and what the agent's image is built with and takes along.
+/// Extra packages: one that creates users, and those that the agent's image is built with or
+/// includes.
 const PACKAGES: &str = "--include=systemd-standalone-sysusers,binutils,ca-certificates";
 
-/// Some 90 packages are fetched and unpacked, in a minute where nobody else wants the processor.
+/// Fetching and unpacking about 90 packages takes a minute on an idle machine.
 const INSTALL_DEADLINE: Duration = Duration::from_secs(400);
 
-/// A Debian without anything that runs.
+/// A Debian file system with no running processes.
 #[derive(Debug)]
 pub(crate) struct Debian {
     pub(crate) root: PathBuf,
@@ -27,7 +29,7 @@ pub(crate) struct Debian {
 impl Debian {
     pub(crate) async fn install(world: &World) -> Result<Self> {
         let root = world.directory("debian")?;
-        // What it mounts in there is gone with it, also where it is interrupted.
+        // A private mount namespace removes debootstrap's mounts, even if it is interrupted.
         let install =
             Run::new("unshare").args(["--mount", "--propagation", "private", "debootstrap"]);
         let install = install
@@ -37,12 +39,12 @@ impl Debian {
         Ok(Self { root })
     }
 
-    /// A program in there.
+    /// Builds a command that runs in the chroot.
     pub(crate) fn run(&self, program: &str) -> Run {
         Run::new("chroot").arg(&self.root).arg(program)
     }
 
-    /// Installs packages, whatever version of them is there.
+    /// Installs packages over any installed versions.
     pub(crate) async fn add(&self, packages: &[PathBuf]) -> Result<()> {
         let folder = self.root.join("packages");
         fs::create_dir_all(&folder)?;

@@ -1,4 +1,4 @@
-//! A docker daemon of a host's own, and the docker command against it.
+//! A per-host docker daemon, controlled with the docker CLI.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use super::netns::Host;
 use super::runtime::{PULL_DEADLINE, RUN_DEADLINE, Route, Runtime};
 use super::world::World;
 
-/// How long dockerd, which starts a containerd first, may take to answer.
+/// Time limit for dockerd to start, including its containerd.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The daemon's own client where there is one: a newer one elsewhere on the PATH may refuse Debian's old daemon.
+/// Prefers the daemon's own client, since a newer one on the PATH may reject Debian's old daemon.
 const CLIENTS: [&str; 2] = ["/usr/bin/docker", "docker"];
 
-/// Where systemd looks for what is added to docker's unit, below /etc.
+/// The drop-in directory of docker's systemd unit, relative to /etc.
 const DROP_INS: &str = "systemd/system/docker.service.d";
 
-/// A docker daemon. Its whole configuration is the proxy and the certificate authority, or what an /etc of its own says.
+/// A docker daemon, configured either with only a proxy and a CA or by its own /etc.
 #[derive(Debug)]
 pub(crate) struct Docker {
     socket: String,
@@ -31,7 +31,7 @@ pub(crate) struct Docker {
 }
 
 impl Docker {
-    /// Starts a daemon on `host` and waits until it answers.
+    /// Starts a daemon on `host` and waits until it responds.
     pub(crate) async fn start(world: &World, host: &Host, route: Route<'_>) -> Result<Self> {
         let ca = route.ca.context("docker wants TLS")?;
         let run = host.run_trusting(route.name, ca, "dockerd");
@@ -42,7 +42,8 @@ impl Docker {
         Self::launch(world, host, run).await
     }
 
-    /// Starts a daemon on `host` that is configured by `etc`, the environment in drop-ins of its unit included.
+    /// Starts a daemon on `host` with the files in `etc`, including the environment from its unit's
+    /// drop-ins.
     pub(crate) async fn start_configured(world: &World, host: &Host, etc: &Etc) -> Result<Self> {
         let mut run = etc.run("dockerd");
         for (path, bytes) in etc

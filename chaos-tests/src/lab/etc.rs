@@ -1,5 +1,5 @@
-//! A host's own /etc, for programs whose paths cannot be told to them: container runtimes, and `darter node configure`,
-//! which writes what they read.
+//! A per-host /etc for programs with fixed paths: container runtimes, and `darter node configure`,
+//! which writes their files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -13,7 +13,8 @@ use super::command::Run;
 use super::netns::Host;
 use super::world::World;
 
-/// What every program needs of the machine's own: users, names, libraries, certificates, Debian's choice of programs.
+/// Entries copied from the machine: users, name resolution, libraries, certificates and Debian's
+/// alternatives.
 const COPIED: [&str; 8] = [
     "passwd",
     "group",
@@ -25,20 +26,20 @@ const COPIED: [&str; 8] = [
     "alternatives",
 ];
 
-/// Mounts the first argument on /etc, and runs the rest there.
+/// Mounts the first argument on /etc and runs the remaining arguments.
 const ENTER: &str = r#"mount --bind "$1" /etc && shift && exec "$@""#;
 
-/// What runtimes themselves write there: dockerd its identity, podman locks of its networks.
+/// Files that runtimes write themselves: dockerd's identity and podman's network locks.
 const OWN: [&str; 3] = [
     "docker/key.json",
     "cni/net.d/cni.lock",
     "containers/networks/netavark.lock",
 ];
 
-/// All files, by path without /etc.
+/// File contents by path, relative to /etc.
 pub(crate) type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// A folder that stands for /etc.
+/// A directory that replaces /etc.
 #[derive(Clone, Debug)]
 pub(crate) struct Etc {
     host: Host,
@@ -46,7 +47,7 @@ pub(crate) struct Etc {
 }
 
 impl Etc {
-    /// An /etc for `host` with nothing of any container runtime in it.
+    /// Creates an /etc for `host` without any runtime configuration.
     pub(crate) async fn new(world: &World, host: &Host) -> Result<Self> {
         let dir = world.directory(&format!("{}-etc", host.name))?;
         for name in COPIED {
@@ -66,24 +67,24 @@ impl Etc {
         })
     }
 
-    /// Where it is, seen from outside.
+    /// Returns the directory's path outside the host.
     pub(crate) fn folder(&self) -> &Path {
         &self.dir
     }
 
-    /// Writes a file, by its path without /etc.
+    /// Writes a file at a path relative to /etc.
     pub(crate) fn write(&self, path: &str, text: &str) -> Result<()> {
         let path = self.dir.join(path);
         fs::create_dir_all(path.parent().context("a file in no folder")?)?;
         fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Reads a file, by its path without /etc.
+    /// Reads a file at a path relative to /etc.
     pub(crate) fn read(&self, path: &str) -> Result<String> {
         fs::read_to_string(self.dir.join(path)).with_context(|| format!("cannot read /etc/{path}"))
     }
 
-    /// Every file there is, but for what runtimes write themselves.
+    /// Returns all files except those that runtimes write themselves.
     pub(crate) fn files(&self) -> Result<Files> {
         let (mut files, mut folders) = (Files::new(), vec![self.dir.clone()]);
         while let Some(folder) = folders.pop() {
@@ -102,7 +103,7 @@ impl Etc {
         Ok(files)
     }
 
-    /// A program on this host, which sees this /etc.
+    /// Builds a command that runs on this host with this /etc.
     pub(crate) fn run(&self, program: impl AsRef<OsStr>) -> Run {
         let isolated = self.host.run("unshare").args([
             "--mount",
@@ -116,8 +117,8 @@ impl Etc {
         isolated.arg(&self.dir).arg(program)
     }
 
-    /// `darter node configure` for this host's agent, as an operator goes about it: too early, while no agent runs, then in
-    /// earnest, then once more. Checks that the first changes nothing, and neither does the last.
+    /// Runs `darter node configure` three times: without an agent, with one, and again. Checks that
+    /// only the second run changes anything.
     pub(crate) async fn configure(
         &self,
         agent: &mut Agent,
@@ -164,7 +165,7 @@ impl Etc {
         Ok(())
     }
 
-    /// `darter node configure --undo`; checks that everything is as it was.
+    /// Runs `darter node configure --undo` and checks that all files are restored.
     pub(crate) async fn undo(&self, agent: &Agent, runtime: &str, before: &Files) -> Result<()> {
         self.node_configure(agent, runtime, &["--undo"])
             .output()
@@ -183,13 +184,14 @@ impl Etc {
         Ok(())
     }
 
-    /// `darter node configure` for this host's agent.
+    /// Builds a `darter node configure` command for this host's agent.
     pub(crate) fn node_configure(&self, agent: &Agent, runtime: &str, args: &[&str]) -> Run {
         let configure = self
             .run(&agent.darter)
             .args(["node", "configure", "--config"])
             .arg(&agent.config);
-        // The machine may have a Kubernetes with a containerd of its own, whose files are not all below /etc.
+        // The machine may have a Kubernetes with its own containerd, which keeps some files outside
+        // /etc.
         let whose: &[&str] = if runtime == "containerd" && args != ["--undo"] {
             &["--containerd", "system"]
         } else {

@@ -1,6 +1,6 @@
-//! Images made from nothing: busybox and layers of noise, as an OCI layout on disk.
+//! Generates images from busybox and layers of random bytes, as an OCI layout on disk.
 //!
-//! Layers are plain tar, so a blob is as large as what is in it, and the noise does not compress.
+//! Layers are plain tar and the bytes are incompressible, so a blob is as large as its content.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,10 +16,10 @@ const BUSYBOX: &str = "/usr/bin/busybox";
 /// Applets that the image's command uses.
 const APPLETS: [&str; 3] = ["sh", "cat", "sha256sum"];
 
-/// A tar record.
+/// The size of a tar record.
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// What a container of the image does: greets, and checks every file of noise against its digest.
+/// The container's command, which prints the greeting and verifies every random file.
 const COMMAND: &str = "cat /etc/greeting && cd /noise && sha256sum -c SUMS";
 
 /// One blob of an image.
@@ -47,20 +47,20 @@ impl Blob {
 /// An image as an OCI layout.
 #[derive(Clone, Debug)]
 pub(crate) struct Image {
-    /// The layout's directory; its only tag is `latest`.
+    /// The layout's directory. Its only tag is `latest`.
     pub(crate) layout: PathBuf,
-    /// The config's digest, which is what docker calls the image id.
+    /// The config's digest, which docker calls the image ID.
     pub(crate) id: String,
     pub(crate) manifest: String,
     /// Config first, then the layers.
     pub(crate) blobs: Vec<Blob>,
-    /// What a container of it prints.
+    /// The expected output of a container.
     pub(crate) prints: String,
 }
 
 impl Image {
-    /// Builds an image with one layer of noise for each of `noise_bytes` besides busybox's and the checksums'. The
-    /// same `greeting` and sizes give the same image.
+    /// Builds an image with a busybox layer, a random layer per entry of `noise_bytes`, and a
+    /// checksum layer. The result depends only on `greeting` and the sizes.
     pub(crate) fn build(layout: &Path, greeting: &str, noise_bytes: &[usize]) -> Result<Self> {
         let store = layout.join("blobs/sha256");
         fs::create_dir_all(&store)?;
@@ -82,8 +82,8 @@ impl Image {
         Self::finish(layout, &store, layers, prints)
     }
 
-    /// Builds an image that nobody can run: its layers are exactly so large, and noise from the first byte to the last.
-    /// The same `seed` and sizes give the same image.
+    /// Builds an image that cannot run, with purely random layers of exactly these sizes. The
+    /// result depends only on `seed` and the sizes.
     pub(crate) fn of_noise(layout: &Path, seed: &str, layers_bytes: &[usize]) -> Result<Self> {
         let store = layout.join("blobs/sha256");
         fs::create_dir_all(&store)?;
@@ -98,7 +98,7 @@ impl Image {
         )
     }
 
-    /// Builds an image that runs `command`. `files` are paths of this machine, each with its path in the image.
+    /// Builds an image that runs `command`. `files` pairs local paths with paths in the image.
     pub(crate) fn of_program(
         layout: &Path,
         files: &[(PathBuf, String)],
@@ -173,19 +173,19 @@ impl Image {
         })
     }
 
-    /// Bytes of all blobs, without the manifest.
+    /// Returns the size of all blobs, excluding the manifest.
     pub(crate) fn bytes(&self) -> u64 {
         self.blobs.iter().map(|blob| blob.bytes).sum()
     }
 
-    /// Where a blob of it is.
+    /// Returns the path of a blob.
     pub(crate) fn file(&self, blob: &Blob) -> PathBuf {
         self.layout
             .join("blobs")
             .join(blob.digest.replace(':', "/"))
     }
 
-    /// Writes an archive from which a runtime imports it as `name`.
+    /// Writes an archive that a runtime can import as `name`.
     pub(crate) async fn archive(&self, name: &str) -> Result<PathBuf> {
         let file = self.layout.with_extension("tar");
         let ends = [
@@ -200,7 +200,7 @@ impl Image {
         Ok(file)
     }
 
-    /// Checks what a container of it has printed.
+    /// Checks a container's output.
     pub(crate) fn check_print(&self, printed: &str) -> Result<()> {
         ensure!(
             printed == self.prints,
@@ -244,7 +244,7 @@ fn descriptor(media_type: &str, blob: &Blob) -> serde_json::Value {
     json!({"mediaType": media_type, "digest": blob.digest, "size": blob.bytes})
 }
 
-/// Bytes that look random and follow from the seed: SHA-256 of a counter.
+/// Generates pseudo-random bytes from a seed, as the SHA-256 of a counter.
 pub(crate) fn noise(seed: &str, bytes: usize) -> Vec<u8> {
     let mut noise = Vec::with_capacity(bytes + 32);
     for counter in 0_u64.. {
@@ -306,9 +306,9 @@ impl Tar {
         put(108, b"0000000\0");
         put(116, b"0000000\0");
         put(124, format!("{size:011o}\0").as_bytes());
-        // A fixed date, so that the same content is the same layer.
+        // A fixed date keeps layers reproducible.
         put(136, b"00000000000\0");
-        // The checksum counts itself as blanks.
+        // The checksum field counts as spaces in its own sum.
         put(148, b"        ");
         put(156, &[kind]);
         put(157, target.as_bytes());

@@ -1,7 +1,7 @@
-//! The servers of a Kubernetes cluster: the API server with its etcd, CoreDNS, and the controllers where a case wants them. Without
-//! those a case writes what they would.
+//! A Kubernetes control plane: the API server, etcd, CoreDNS and optionally the controllers. A case
+//! without controllers writes their objects itself.
 //!
-//! Not here: nodes that run pods (`node`).
+//! Nodes that run pods are in `node`.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -17,28 +17,30 @@ use super::daemon::Daemon;
 use super::netns::Host;
 use super::world::World;
 
-/// Programs that it takes, beyond those of the lab.
+/// Required programs in addition to the lab's.
 pub(crate) const TOOLS: &[&str] = &["kube-apiserver", "etcd", "coredns", "kubectl"];
 
-/// What `deploy/` has for this cluster.
+/// The manifests from `deploy/` for this cluster.
 const MANIFESTS: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../deploy/kustomize/overlays/seed"
 );
 
-/// Whose objects are what a case asks for.
+/// The namespace of the agents' objects.
 const NAMESPACE: &str = "kube-system";
 
-/// The administrator's word to the API server. It opens nothing beyond the lab's own network.
+/// The administrator's token, which is useless outside the lab's network.
 const ADMIN: &str = "of-the-administrator";
 
-/// Where pods reach the API server. The host of the servers has this address itself, so that no node needs a kube-proxy.
+/// The API server's service address. The control plane's host has it directly, so that nodes need
+/// no kube-proxy.
 const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 1);
 
-/// How long until the API server is ready. It takes some seconds of a processor that others may want.
+/// Time limit for the API server to become ready. It needs a few CPU seconds, and the machine may
+/// be busy.
 const READY_DEADLINE: Duration = Duration::from_secs(90);
 
-/// The servers, on one host.
+/// The control plane, on one host.
 #[derive(Debug)]
 pub(crate) struct Kubernetes {
     pub(crate) host: Host,
@@ -50,7 +52,7 @@ pub(crate) struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// Starts etcd and the API server, which asks RBAC for every right.
+    /// Starts etcd and the API server, with RBAC enforced.
     pub(crate) async fn start(world: &World, host: &Host) -> Result<Self> {
         let dir = world.directory("kubernetes")?;
         host.add_address(SERVICE).await?;
@@ -75,7 +77,7 @@ impl Kubernetes {
         Ok(cluster)
     }
 
-    /// Kills the API server. Told to stop, it would wait a minute for whoever watches.
+    /// Kills the API server. A graceful stop would wait a minute for open watches.
     pub(crate) async fn kill(&mut self) -> Result<()> {
         self.api
             .take()
@@ -119,7 +121,7 @@ impl Kubernetes {
         wait_for("the API server", READY_DEADLINE, ready).await
     }
 
-    /// Starts the controllers and the scheduler, by which pods come to nodes.
+    /// Starts the controllers and the scheduler, which place pods on nodes.
     pub(crate) fn control(&self, world: &World) -> Result<[Daemon; 2]> {
         let (key, ca) = (
             self.certificates.key.display(),
@@ -142,7 +144,7 @@ impl Kubernetes {
         ])
     }
 
-    /// The file by which the administrator reaches the API server.
+    /// Returns the administrator's kubeconfig.
     pub(crate) fn admin(&self) -> PathBuf {
         self.dir.join("admin.kubeconfig")
     }
@@ -156,7 +158,7 @@ impl Kubernetes {
             .args(args)
     }
 
-    /// Applies what `deploy/kustomize` has, as an operator does. An object or a field that the server does not know is an error.
+    /// Applies `deploy/kustomize` as an operator would. An unknown object or field is an error.
     pub(crate) async fn install(&self) -> Result<usize> {
         let applied = self.kubectl(&["apply", "-k", MANIFESTS]).finish().await?;
         let odd = applied
@@ -171,7 +173,7 @@ impl Kubernetes {
         Ok(applied.stdout.lines().count())
     }
 
-    /// Creates objects, or puts them in the place of those that have their names.
+    /// Creates objects, or replaces those with the same names.
     pub(crate) async fn apply(&self, objects: &[Value]) -> Result<()> {
         let file = self.dir.join("objects.json");
         fs::write(
@@ -185,7 +187,7 @@ impl Kubernetes {
             .map(drop)
     }
 
-    /// Deletes what `kubectl delete` is told to, in the namespace of the agents.
+    /// Runs `kubectl delete` in the agents' namespace.
     pub(crate) async fn delete(&self, what: &[&str]) -> Result<()> {
         self.kubectl(&["-n", NAMESPACE, "delete"])
             .args(what)
@@ -203,8 +205,8 @@ impl Kubernetes {
             .args(args)
     }
 
-    /// A file by which the agents' account reaches the server, with a new token, as a kubelet gives it to pods. The same `name` is
-    /// the same file of a token: whoever reads that again has the new one.
+    /// Returns a kubeconfig for the agents' service account with a new token, as a kubelet provides
+    /// to pods. The same `name` reuses the token file, so a reader picks up the new token.
     pub(crate) async fn account(&self, name: &str) -> Result<PathBuf> {
         let request = self.dir.join("request.json");
         fs::write(

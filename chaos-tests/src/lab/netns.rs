@@ -1,7 +1,9 @@
-//! Hosts as network namespaces, joined by a router that is a namespace too. Not by a bridge: all namespaces share one table
-//! of neighbours, which holds 1024, and fifty hosts that know each other's hardware addresses need 2450.
+//! Hosts as network namespaces, connected by a router in another namespace. A bridge would not
+//! work: all namespaces share one neighbour table with 1024 entries, and fifty bridged hosts need
+//! 2450.
 //!
-//! Nothing is made in the machine's own namespace, so any number of labs may use the same addresses at once.
+//! Nothing is created in the machine's own namespace, so any number of labs can use the same
+//! addresses at once.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -18,37 +20,37 @@ use serde_json::Value;
 
 use super::command::{Run, wait_for};
 
-/// Every lab's network. Only visible inside its namespaces.
+/// The subnet of every lab, visible only inside its namespaces.
 const SUBNET: [u8; 3] = [10, 77, 0];
 
-/// The router's address at each of its ports. Link-local, so that no host has it.
+/// The router's address on each port. It is link-local, so it never collides with a host's.
 const ROUTER: &str = "169.254.77.1";
 
-/// Hosts per router: the last byte of the address, without network and broadcast.
+/// Hosts per router: all values of the last address byte except network and broadcast.
 const HOSTS_MAX: u8 = 254;
 
-/// How long killed processes may take to be gone, and with them their mounts.
+/// Time limit for killed processes and their mounts to disappear.
 const KILL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What TCP regulates its rate by in hosts that ask for no other: what Linux has unless its distribution or its administrator
-/// chose another. Set in every host, so that figures do not depend on the machine's choice.
+/// The default TCP congestion control, which is also Linux's. It is set on every host, so that
+/// figures do not depend on the machine's setting.
 pub(crate) const CONGESTION: &str = "cubic";
 
-/// What [`Network::new`] can be told instead, as `sysctl` lists it.
+/// The kernel's list of the congestion controls that [`Network::new`] accepts.
 const CONGESTIONS: &str = "/proc/sys/net/ipv4/tcp_available_congestion_control";
 
-/// Those of them that a namespace other than the machine's own may have. The machine's choice is one of them, cubic need
-/// not be: an administrator who has chosen another has, as a rule, left it out.
+/// The congestion controls allowed in other namespaces. The list has the machine's default, and
+/// usually lacks cubic if the default is another.
 const ALLOWED: &str = "/proc/sys/net/ipv4/tcp_allowed_congestion_control";
 
-/// Names of nft's counters of what [`Host::lose`] sees and drops.
+/// The nft counters for packets that [`Host::lose`] sees and drops.
 const ARRIVED: &str = "arrived";
 const LOST: &str = "lost";
 
-/// Payload over what a limited link carries: measured with TCP through [`Host::limit`].
+/// The payload share of a limited link's rate, measured with TCP through [`Host::limit`].
 const GOODPUT: f64 = 0.956;
 
-/// Where iproute2 keeps named namespaces.
+/// iproute2's directory of named namespaces.
 const NAMESPACES: &str = "/run/netns";
 
 /// A router and the hosts plugged into it.
@@ -67,13 +69,13 @@ pub(crate) struct Host {
     pub(crate) address: Ipv4Addr,
     namespace: String,
     router: String,
-    /// The other end of `eth0`, at the router.
+    /// The router's end of `eth0`.
     port: String,
 }
 
 impl Network {
-    /// Makes the router. All names begin with `prefix`; hosts will have the congestion control of this name, one of
-    /// [`congestions`]. Where the machine does not allow it in namespaces, it does from now on.
+    /// Creates the router. All names start with `prefix`. Hosts use `congestion`, one of
+    /// [`congestions`], which is added to the machine's allowed list for good if necessary.
     pub(crate) async fn new(prefix: &str, congestion: &str) -> Result<Self> {
         allow(congestion)?;
         let router = format!("{prefix}-router");
@@ -86,7 +88,7 @@ impl Network {
         })
     }
 
-    /// Plugs in another host; the first is `.1`, the next `.2`.
+    /// Adds a host. The first is `.1`, the next `.2`.
     pub(crate) async fn host(&mut self, name: &str) -> Result<Host> {
         self.hosts = self
             .hosts
@@ -144,12 +146,12 @@ impl Network {
 }
 
 impl Host {
-    /// Kills all that runs on the host.
+    /// Kills all processes on the host.
     pub(crate) async fn kill_all(&self) -> Result<()> {
         empty(&self.namespace).await
     }
 
-    /// Gives the host an address more, at which all others reach it.
+    /// Adds another address at which all hosts reach this one.
     pub(crate) async fn add_address(&self, address: Ipv4Addr) -> Result<()> {
         let own = format!("{address}/32");
         ip(&["-n", &self.namespace, "addr", "add", &own, "dev", "lo"]).await?;
@@ -158,7 +160,7 @@ impl Host {
             .map(drop)
     }
 
-    /// Leads to a network that lies behind the host.
+    /// Routes a network through this host.
     pub(crate) async fn lead_to(&self, network: &str) -> Result<()> {
         set(&self.namespace, "net/ipv4/ip_forward", "1").await?;
         let via = self.address.to_string();
@@ -177,15 +179,15 @@ impl Host {
         .map(drop)
     }
 
-    /// A program inside this host's network, and outside in every other respect. `nsenter` rather than `ip netns
-    /// exec`, which mounts another /sys and so hides the cgroups from container runtimes.
+    /// Builds a command that enters only this host's network namespace. It uses `nsenter` because
+    /// `ip netns exec` remounts /sys, which hides the cgroups from container runtimes.
     pub(crate) fn run(&self, program: impl AsRef<OsStr>) -> Run {
         Run::new("nsenter")
             .arg(format!("--net={NAMESPACES}/{}", self.namespace))
             .arg(program)
     }
 
-    /// This very program, as a [`crate::inside::Inside`].
+    /// Builds a command that runs the current binary as a [`crate::inside::Inside`].
     pub(crate) fn run_inside(&self, command: &str) -> Result<Run> {
         Ok(self.run(std::env::current_exe()?).arg(command))
     }
@@ -195,13 +197,14 @@ impl Host {
         self.open(move || Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, port))?))
     }
 
-    /// Opens something in this host's network: a socket stays where it was made.
+    /// Runs `make` in this host's network namespace. A socket stays in the namespace that it was
+    /// created in.
     pub(super) fn open<T: Send + 'static>(
         &self,
         make: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let namespace = File::open(format!("{NAMESPACES}/{}", self.namespace))?;
-        // Only this thread goes there.
+        // Only the new thread enters the namespace.
         let enter = move || {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             make()
@@ -211,8 +214,8 @@ impl Host {
             .map_err(|_| anyhow!("the thread in {} has failed", self.name))?
     }
 
-    /// Like [`Host::run`], with mounts of its own and /etc/docker replaced by an empty directory whose `certs.d` trusts
-    /// `ca` for `registry`: all docker daemons of a machine share that directory otherwise.
+    /// Like [`Host::run`], but with a private, empty /etc/docker whose `certs.d` trusts `ca` for
+    /// `registry`. All docker daemons on a machine would otherwise share that directory.
     pub(crate) fn run_trusting(&self, registry: &str, ca: &Path, program: &str) -> Run {
         const PREPARE: &str = r#"set -e
 mkdir -p /etc/docker
@@ -233,7 +236,7 @@ exec "$@""#;
         isolated.arg(registry).arg(ca).arg(program)
     }
 
-    /// Drops everything that arrives for or leaves towards these ports, UDP and TCP, on the wire; loopback is spared.
+    /// Drops all UDP and TCP traffic from or to these ports, except on loopback.
     pub(crate) async fn cut_off(&self, ports: &[u16]) -> Result<()> {
         let ports = ports
             .iter()
@@ -255,7 +258,7 @@ exec "$@""#;
         self.run("nft").arg(rules).output().await.map(drop)
     }
 
-    /// Drops everything that comes from these hosts or goes to them, until [`Host::reunite`].
+    /// Drops all traffic from or to these hosts, until [`Host::reunite`].
     pub(crate) async fn part_from(&self, others: &[Ipv4Addr]) -> Result<()> {
         let others = others
             .iter()
@@ -284,7 +287,7 @@ exec "$@""#;
             .map(drop)
     }
 
-    /// Loses so many of a hundred of the UDP datagrams that arrive at `port`, picked at random, and counts them.
+    /// Drops a random `percent` of the UDP datagrams that arrive at `port`, and counts them.
     pub(crate) async fn lose(&self, port: u16, percent: u8) -> Result<()> {
         let rules = format!(
             "table inet lossy {{\n counter {ARRIVED} {{ }}\n counter {LOST} {{ }}\n chain input {{\n \
@@ -294,7 +297,7 @@ exec "$@""#;
         self.run("nft").arg(rules).output().await.map(drop)
     }
 
-    /// What arrived since [`Host::lose`], and what of it was lost.
+    /// Returns the datagrams that arrived and those that were dropped since [`Host::lose`].
     pub(crate) async fn losses(&self) -> Result<(u64, u64)> {
         let text = self
             .run("nft")
@@ -314,8 +317,8 @@ exec "$@""#;
             .context("the counters are gone")
     }
 
-    /// Bytes that have left this host so far, with IP's and TCP's headers as the kernel hands packets to the interface: it
-    /// cuts large ones later, and what that adds is not in it.
+    /// Returns the bytes that this host has sent, including IP and TCP headers. Headers added later
+    /// by segmentation offload are not counted.
     pub(crate) async fn left_bytes(&self) -> Result<u64> {
         let text = self
             .run("ip")
@@ -328,7 +331,8 @@ exec "$@""#;
             .context("an interface that counts nothing")
     }
 
-    /// Limits what leaves this host to `megabits` per second, so that a pull lasts long enough to be disturbed.
+    /// Limits this host's uplink to `megabits` per second, so that a pull lasts long enough to
+    /// disturb.
     pub(crate) async fn limit_egress(&self, megabits: u32) -> Result<()> {
         self.run("tc")
             .args(limited("eth0", megabits))
@@ -337,7 +341,7 @@ exec "$@""#;
             .map(drop)
     }
 
-    /// Limits what leaves this host, and what arrives there, to `megabits` per second each.
+    /// Limits this host's uplink and downlink to `megabits` per second each.
     pub(crate) async fn limit(&self, megabits: u32) -> Result<()> {
         self.limit_egress(megabits).await?;
         Run::new("tc")
@@ -349,19 +353,19 @@ exec "$@""#;
     }
 }
 
-/// The least time in seconds in which a link of so many megabits per second carries these bytes.
+/// Returns the minimum seconds to send `bytes` over a link of `megabits` per second.
 pub(crate) fn seconds(bytes: u64, megabits: f64) -> f64 {
     bytes as f64 * 8.0 / (megabits * 1e6 * GOODPUT)
 }
 
-/// [`Host::limit`] for several.
+/// Applies [`Host::limit`] to several hosts.
 pub(crate) async fn limit_all(hosts: impl IntoIterator<Item = &Host>, megabits: u32) -> Result<()> {
     try_join_all(hosts.into_iter().map(|host| host.limit(megabits)))
         .await
         .map(drop)
 }
 
-/// Arguments of `tc` that limit what leaves a device.
+/// Returns the `tc` arguments that limit a device's egress.
 fn limited(device: &str, megabits: u32) -> Vec<String> {
     let rate = format!("{megabits}mbit");
     let args = [
@@ -371,7 +375,7 @@ fn limited(device: &str, megabits: u32) -> Vec<String> {
     args.map(str::to_owned).to_vec()
 }
 
-/// Adds a congestion control to those that namespaces may have.
+/// Allows a congestion control in namespaces.
 fn allow(congestion: &str) -> Result<()> {
     let allowed = std::fs::read_to_string(ALLOWED).with_context(|| format!("reading {ALLOWED}"))?;
     if allowed.split_whitespace().any(|name| name == congestion) {
@@ -381,15 +385,17 @@ fn allow(congestion: &str) -> Result<()> {
     std::fs::write(ALLOWED, more).with_context(|| format!("allowing {congestion} in {ALLOWED}"))
 }
 
-/// What this machine's kernel can be told to regulate TCP by; nothing where it does not say.
+/// Returns the kernel's available congestion controls, or none if it does not list them.
 pub(crate) fn congestions() -> Vec<String> {
     let all = std::fs::read_to_string(CONGESTIONS).unwrap_or_default();
     all.split_whitespace().map(str::to_owned).collect()
 }
 
-/// Kills whatever still runs in the namespaces whose names begin with `prefix`, and removes them.
+/// Kills all processes in the namespaces whose names start with `prefix`, and removes the
+/// namespaces.
 ///
-/// Goes on after an error, so that one stubborn namespace does not leave the others behind; returns the last one.
+/// Continues after an error, so that one failure does not leave the others behind. Returns the last
+/// error.
 pub(crate) async fn remove_all(prefix: &str) -> Result<()> {
     let mut result = Ok(());
     for namespace in existing(prefix) {
@@ -417,7 +423,7 @@ async fn remove(namespace: &str) -> Result<()> {
 }
 
 async fn empty(namespace: &str) -> Result<()> {
-    // Again and again: a container's shim may start something while its daemon is being killed.
+    // Repeat, because a container's shim may spawn a process while its daemon is being killed.
     let emptied = || async {
         let pids = ip(&["netns", "pids", namespace]).await.unwrap_or_default();
         for pid in pids
@@ -425,7 +431,7 @@ async fn empty(namespace: &str) -> Result<()> {
             .filter_map(|pid| pid.parse().ok())
             .filter_map(Pid::from_raw)
         {
-            // It may have ended between the listing and now, which is what is wanted.
+            // The process may have exited since the listing.
             let _ = kill_process(pid, Signal::KILL);
         }
         pids.trim().is_empty()
@@ -438,7 +444,7 @@ async fn empty(namespace: &str) -> Result<()> {
     .await
 }
 
-/// Sets a kernel parameter, by its path below /proc/sys, of one namespace.
+/// Sets a kernel parameter in one namespace, by its path under /proc/sys.
 async fn set(namespace: &str, parameter: &str, value: &str) -> Result<()> {
     let write = [
         "sh",

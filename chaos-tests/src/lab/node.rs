@@ -1,6 +1,6 @@
-//! A node of a Kubernetes cluster: a host with files of its own, on which a containerd and a kubelet run as on any machine.
+//! A Kubernetes node: a host with its own files that runs a real containerd and kubelet.
 //!
-//! Not here: the API server and the controllers (`kubernetes`).
+//! The API server and the controllers are in `kubernetes`.
 
 use std::fs;
 use std::path::Path;
@@ -17,17 +17,18 @@ use super::kubernetes::Kubernetes;
 use super::netns::Host;
 use super::world::World;
 
-/// Programs that it takes, beyond those of the lab and of the servers.
+/// Required programs in addition to those of the lab and the control plane.
 pub(crate) const TOOLS: &[&str] = &["kubelet", "containerd", "ctr", "runc"];
 
-/// Whom programs trust, below /etc.
+/// The system trust store, relative to /etc.
 const AUTHORITIES: &str = "ssl/certs/ca-certificates.crt";
 
-/// Folders that are a node's own, below its directory and below /.
+/// A node's private directories, relative to both its directory and /.
 const OWN: &str =
     "etc var/lib/cni var/lib/containerd var/lib/kubelet var/lib/darter var/log opt/containerd";
 
-/// Puts a node's own folders ($1) where programs look for them. Each controller's cgroup $2 is the node's.
+/// Mounts a node's private directories ($1) at their usual paths, and creates its cgroup $2 in each
+/// controller.
 const PREPARE: &str = r#"set -e
 mount --make-rshared /
 for folder in $3; do
@@ -45,12 +46,12 @@ cd /
 echo ready
 exec sleep infinity"#;
 
-/// Removes the cgroup $1 of every controller, and all below it.
+/// Removes the cgroup $1 and its children in every controller.
 const CLEAR: &str = r#"for controller in /sys/fs/cgroup/*/; do
     [ ! -d "$controller$1" ] || find "$controller$1" -depth -type d -exec rmdir {} +
 done"#;
 
-/// How long containerd and kubelet may take.
+/// Time limit for containerd and the kubelet to start.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A running node.
@@ -58,7 +59,7 @@ const START_DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) struct Node {
     pub(crate) host: Host,
     pub(crate) etc: Etc,
-    /// Holds the node's view of the files.
+    /// Keeps the node's mount namespace alive.
     files: Daemon,
     cgroup: String,
     containerd: Option<Daemon>,
@@ -66,7 +67,8 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Makes a node whose containerd has the configuration `containerd`, and trusts `ca`. Nothing runs on it yet.
+    /// Creates a node that trusts `ca` and has the containerd configuration `containerd`. Nothing
+    /// runs on it yet.
     pub(crate) async fn new(
         world: &mut World,
         name: &str,
@@ -117,7 +119,7 @@ impl Node {
         })
     }
 
-    /// A program on the node, which sees its files.
+    /// Builds a command that runs on the node with its files.
     pub(crate) fn run(&self, program: &str) -> Run {
         let files = self.files.pid.as_raw_nonzero().to_string();
         Run::new("nsenter")
@@ -125,7 +127,7 @@ impl Node {
             .arg(program)
     }
 
-    /// Starts containerd, or starts it anew.
+    /// Starts or restarts containerd.
     pub(crate) async fn start_containerd(&mut self, world: &World) -> Result<()> {
         if let Some(running) = self.containerd.take() {
             running.stop().await?;
@@ -139,7 +141,7 @@ impl Node {
         waited
     }
 
-    /// Has the node join the cluster. `taint` is the key of one that it begins with.
+    /// Joins the node to the cluster. `taint` is the key of an initial taint.
     pub(crate) async fn join(
         &mut self,
         world: &World,
@@ -186,7 +188,7 @@ impl Node {
         .await
     }
 
-    /// Ends the node as a loss of power does, and removes its cgroups.
+    /// Stops the node as a power loss would, and removes its cgroups.
     pub(crate) async fn end(mut self) -> Result<()> {
         for daemon in [self.kubelet.take(), self.containerd.take()]
             .into_iter()

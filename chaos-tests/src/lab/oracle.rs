@@ -1,37 +1,38 @@
-//! Whether what was counted is what the design promises.
+//! Checks the measured counters against the design's promises.
 
 use anyhow::{Result, ensure};
 
-/// Blob bytes from the registry over bytes of the image: once, and a twentieth for what was asked for twice.
+/// Limit on the registry's traffic: one copy of the image, plus a twentieth for repeated requests.
 const REGISTRY_SHARE_MAX: f64 = 1.05;
 
-/// How much less than its share a node may get from peers, in image sizes.
+/// Tolerance below a node's expected share from peers, in copies of the image.
 const PEER_SHARE_SLACK: f64 = 0.05;
 
-/// What was counted while some nodes pulled an image that none of them had.
+/// The counters of a pull of an image that no node had.
 #[derive(Clone, Debug)]
 pub(crate) struct ColdPull {
     pub(crate) image_bytes: u64,
-    /// Blob bytes that the registry sent, by its own log.
+    /// Blob bytes that the registry sent, according to its log.
     pub(crate) registry_bytes: u64,
     /// Piece bytes that each node received from peers.
     pub(crate) peer_bytes: Vec<u64>,
-    /// How often nodes gave up on the swarm, all together.
+    /// The total number of fallbacks on all nodes.
     pub(crate) fallbacks: u64,
 }
 
 impl ColdPull {
-    /// Registry bytes over image bytes.
+    /// Returns the registry's traffic in copies of the image.
     pub(crate) fn registry_share(&self) -> f64 {
         ratio(self.registry_bytes, self.image_bytes)
     }
 
-    /// Peer bytes of an average node over image bytes.
+    /// Returns the average node's bytes from peers, in copies of the image.
     pub(crate) fn peer_share(&self) -> f64 {
         ratio(self.peer_bytes.iter().sum(), self.image_bytes) / self.peer_bytes.len().max(1) as f64
     }
 
-    /// An undisturbed pull: the image leaves the registry about once, peers deliver the rest, and nobody falls back.
+    /// Checks an undisturbed pull: about one copy from the registry, the rest from peers, and no
+    /// fallbacks.
     pub(crate) fn check(&self) -> Result<()> {
         let nodes = self.peer_bytes.len() as f64;
         let peer_share_min = (nodes - 1.0) / nodes - PEER_SHARE_SLACK;

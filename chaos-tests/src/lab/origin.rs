@@ -1,5 +1,5 @@
-//! A registry that knows byte for byte what it has sent. docker-registry's log has no ranges, and its sockets buffer
-//! megabytes, so what was asked for twice cannot be told from what was sent twice.
+//! A registry that records exactly which bytes it has sent. docker-registry logs no ranges and its
+//! sockets buffer megabytes, so it cannot distinguish bytes requested twice from bytes sent twice.
 
 mod ledger;
 mod serve;
@@ -23,14 +23,14 @@ use super::world::World;
 /// The origin's port.
 const PORT: u16 = 5080;
 
-/// How long it may take to listen.
+/// Time limit for the origin to start listening.
 const START_DEADLINE: Duration = Duration::from_secs(10);
 
 /// A running origin.
 #[derive(Debug)]
 pub(crate) struct Origin {
     pub(crate) host: Host,
-    /// What it is called in image names.
+    /// Its name in image names.
     pub(crate) name: String,
     _daemon: Daemon,
 }
@@ -57,7 +57,7 @@ impl Origin {
         Ok(origin)
     }
 
-    /// How agents reach it.
+    /// Returns the route that agents use to reach it.
     pub(crate) fn route(&self) -> Route<'_> {
         Route {
             name: &self.name,
@@ -66,7 +66,7 @@ impl Origin {
         }
     }
 
-    /// What was sent so far, by digest, responses still under way included.
+    /// Returns all responses by digest, including those in progress.
     pub(crate) async fn sent(&self) -> Result<BTreeMap<String, Vec<Response>>> {
         let url = format!("http://{}{}", self.name, serve::LEDGER_PATH);
         let text = self
@@ -78,7 +78,7 @@ impl Origin {
         serde_json::from_str(&text).context("not a ledger")
     }
 
-    /// How often the bytes of these blobs were sent, all together.
+    /// Returns the combined coverage of these blobs.
     pub(crate) async fn covered(&self, blobs: &[Blob]) -> Result<Coverage> {
         let sent = self.sent().await?;
         let each = blobs

@@ -1,4 +1,4 @@
-//! Debian's docker-registry, and what it says it has sent.
+//! Debian's docker-registry, with traffic counts from its log.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,33 +17,33 @@ use super::world::World;
 
 pub(crate) const PORT: u16 = 5000;
 
-/// How long the registry may take to listen.
+/// Time limit for the registry to start listening.
 const START_DEADLINE: Duration = Duration::from_secs(20);
 
-/// A response is logged when its handler returns, shortly after the client has its last byte. The count stands when it
-/// has not changed for this long.
+/// A response is logged shortly after the client has its last byte. The count is final once it has
+/// not changed for this long.
 const QUIET: Duration = Duration::from_millis(500);
 
-/// The longest that is waited for the count to stand: an aborted response ends at the registry's next write.
+/// Time limit for the count to settle. An aborted response ends at the registry's next write.
 const QUIET_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How often the access log is read meanwhile.
+/// The polling interval for the log.
 const QUIET_POLL: Duration = Duration::from_millis(100);
 
 /// The only user of a registry with credentials.
 pub(crate) const USER: &str = "anna";
 pub(crate) const PASSWORD: &str = "swordfish";
-/// `htpasswd` line of the two, bcrypt with cost 5.
+/// The `htpasswd` line for that user, bcrypt with cost 5.
 const HTPASSWD: &str = "anna:$2y$05$abcdefghijklmnopqrstuupWDwJQeCHYIBQy8WvkVB6ImhZ476YYy\n";
 
-/// Whether clients have to say who they are.
+/// The registry's access mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Anybody may pull and push.
+    /// Anonymous pulls and pushes.
     Open,
-    /// Only [`USER`] may.
+    /// Only [`USER`] has access.
     Password,
-    /// Anybody may pull and push, and that over plain HTTP: where clients are compared that would not all do TLS alike.
+    /// Anonymous access over plain HTTP, for comparing clients whose TLS differs.
     Plain,
 }
 
@@ -51,15 +51,16 @@ pub(crate) enum Access {
 #[derive(Debug)]
 pub(crate) struct Registry {
     pub(crate) host: Host,
-    /// What it is called in image names: `10.77.0.1:5000`.
+    /// Its name in image names, such as `10.77.0.1:5000`.
     pub(crate) name: String,
-    /// Its certificate authority; None where it speaks plain HTTP.
+    /// Its CA, or `None` for plain HTTP.
     pub(crate) ca: Option<PathBuf>,
     log: PathBuf,
     daemon: Daemon,
 }
 
-/// What is counted of requests, by what they were for and whatever their status; `blobs_answered` are GETs with a body.
+/// The request kinds, counted regardless of status. `blobs_answered` counts blob GETs that returned
+/// a body.
 const COUNTED: [&str; 10] = [
     "tag_gets",
     "tag_heads",
@@ -73,17 +74,17 @@ const COUNTED: [&str; 10] = [
     "unauthorized",
 ];
 
-/// What the registry sent from a certain moment on.
+/// The registry's traffic since some point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sent {
-    /// Body bytes of answers to `GET .../blobs/...` with 200 or 206.
+    /// Body bytes of 200 and 206 responses to `GET .../blobs/...`.
     pub(crate) blob_bytes: u64,
     /// Requests, by [`COUNTED`].
     pub(crate) requests: BTreeMap<&'static str, u64>,
 }
 
 impl Sent {
-    /// What was sent after `before`, which is an earlier count of the same registry.
+    /// Returns the traffic since `before`, an earlier count of the same registry.
     pub(crate) fn since(mut self, before: &Self) -> Self {
         self.blob_bytes -= before.blob_bytes;
         for (kind, count) in &mut self.requests {
@@ -94,7 +95,7 @@ impl Sent {
 }
 
 impl Registry {
-    /// Starts a registry on a new host and waits until it answers.
+    /// Starts a registry on a new host and waits until it responds.
     pub(crate) async fn start(world: &mut World, access: Access) -> Result<Self> {
         let host = world.host("registry").await?;
         let dir = world.directory("registry")?;
@@ -121,7 +122,7 @@ impl Registry {
             fs::write(&path, HTPASSWD)?;
             config["auth"] = serde_json::json!({"htpasswd": {"realm": "lab", "path": path}});
         }
-        // JSON is YAML too.
+        // JSON is valid YAML.
         let config_file = dir.join("config.yml");
         fs::write(&config_file, config.to_string())?;
         let log = world.log("registry");
@@ -142,7 +143,7 @@ impl Registry {
         Ok(registry)
     }
 
-    /// How it is reached past all agents.
+    /// Returns the direct route, which bypasses all agents.
     pub(crate) fn route(&self) -> Route<'_> {
         Route {
             name: &self.name,
@@ -151,12 +152,12 @@ impl Registry {
         }
     }
 
-    /// An image's name in this registry.
+    /// Returns an image's name in this registry.
     pub(crate) fn image(&self, repository: &str) -> String {
         format!("{}/{repository}:latest", self.name)
     }
 
-    /// Whether it answers a client on this host, with whatever status.
+    /// Returns whether a client on this host receives any response.
     pub(crate) async fn answers(&self, from: &Host) -> bool {
         let curl = from.run("curl").args(["-sS", "--max-time", "2"]);
         let curl = match &self.ca {
@@ -169,12 +170,12 @@ impl Registry {
         curl.output().await.is_ok()
     }
 
-    /// Blob body bytes that were sent so far, once no answer has ended for a moment.
+    /// Waits for the log to settle and returns the blob bytes sent so far.
     pub(crate) async fn blob_bytes(&mut self) -> Result<u64> {
         Ok(self.sent().await?.blob_bytes)
     }
 
-    /// What was sent so far, once no answer has ended for a moment.
+    /// Waits for the log to settle and returns the traffic so far.
     pub(crate) async fn sent(&mut self) -> Result<Sent> {
         self.daemon.check()?;
         let end = Instant::now() + QUIET_DEADLINE;
@@ -208,13 +209,13 @@ fn count(log: &str) -> Sent {
         .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
     {
         let text = |key: &str| line[key].as_str().unwrap_or_default();
-        // A request without sufficient credentials ends here, in version 2.8 without a line about its answer.
+        // Version 2.8 logs no response line for an unauthorized request.
         if text("msg").starts_with("error authorizing context") {
             count("unauthorized");
             continue;
         }
-        // "response completed", or "response completed with error" for 4xx and 5xx. Lines about the same request from
-        // inside a handler carry no size.
+        // Only "response completed" lines, or "response completed with error" for 4xx and 5xx, have
+        // a size. Lines from inside a handler do not.
         let Some(bytes) = line["http.response.written"].as_u64() else {
             continue;
         };

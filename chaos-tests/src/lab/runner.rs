@@ -1,4 +1,4 @@
-//! Runs the cases one after the other and says how they went.
+//! Runs the cases in sequence and reports the results.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -12,12 +12,13 @@ use super::command::installed;
 use super::netns::CONGESTION;
 use super::world;
 
-/// The longest that any case may take, so that a hang is a failure and not a job that somebody cancels. The longest one lasts
-/// ten minutes on purpose.
+/// Time limit for any case, which turns a hang into a failure. The longest case takes ten minutes
+/// by design.
 const CASE_DEADLINE: Duration = Duration::from_secs(900);
 
-/// Runs the cases whose names contain `filter`, or all but those on demand where it is empty. Prints a line per case and the
-/// tally, and returns what the process should end with. In CI a skipped case is a failure.
+/// Runs the cases whose names contain `filter`, or all but the on-demand ones if it is empty.
+/// Prints a line per case and a tally, and returns the exit code. In CI a skipped case is a
+/// failure.
 pub(crate) async fn run(filter: &str, darter: &Path) -> Result<ExitCode> {
     let skips_fail = std::env::var_os("CI").is_some_and(|value| value == "true" || value == "1");
     let (mut passed, mut failed, mut skipped) = (0, 0, 0);
@@ -60,7 +61,7 @@ pub(crate) async fn run(filter: &str, darter: &Path) -> Result<ExitCode> {
     })
 }
 
-/// Why a case cannot be run on this machine.
+/// Returns the reason why a case cannot run on this machine, if any.
 fn missing(case: &Case, darter: &Path) -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("network namespaces take root".to_owned());

@@ -1,4 +1,4 @@
-//! What the lab's own HTTP servers have in common.
+//! The accept loop of the lab's own HTTP servers.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -13,13 +13,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-/// Connections at a time; those beyond wait in the backlog.
+/// Limit on concurrent connections. Further ones wait in the backlog.
 const CONNECTIONS_MAX: usize = 256;
 
 /// hyper's smallest buffer.
 pub(crate) const CHUNK_BYTES: usize = 8 << 10;
 
-/// Answers every request until the process ends.
+/// Serves requests until the process exits.
 pub(crate) async fn serve<B>(
     listener: TcpListener,
     answer: impl Fn(&Request<Incoming>, SocketAddr) -> Response<B> + Clone + Send + 'static,
@@ -41,7 +41,7 @@ where
             });
             let mut server = http1::Builder::new();
             server.timer(TokioTimer::new()).max_buf_size(CHUNK_BYTES);
-            // An agent that is killed ends its connections with an error, which is what the lab is for.
+            // Connection errors are expected, since the lab kills agents.
             let _ = server.serve_connection(TokioIo::new(stream), service).await;
         });
     }

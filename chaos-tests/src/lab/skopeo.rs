@@ -12,19 +12,19 @@ use super::registry::{PASSWORD, USER};
 use super::runtime::{PULL_DEADLINE, Route};
 use super::world::World;
 
-/// Who the client says it is.
+/// The credentials that the client sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Credentials {
-    /// It does not say.
+    /// No credentials.
     None,
     /// The registry's user.
     Right,
-    /// The registry's user with another password.
+    /// The registry's user with a wrong password.
     Wrong,
 }
 
 impl Credentials {
-    /// As `user:password`.
+    /// Returns the credentials as `user:password`.
     pub(crate) fn pair(self) -> Option<String> {
         match self {
             Self::None => None,
@@ -73,7 +73,7 @@ pub(crate) async fn pull(
     fs::remove_dir_all(&target).context("cannot remove what skopeo pulled")
 }
 
-/// Pulls `name` into `target`, whatever comes of it.
+/// Pulls `name` into `target` and returns the result, even on failure.
 pub(crate) async fn pull_to(
     world: &World,
     host: &Host,
@@ -86,7 +86,7 @@ pub(crate) async fn pull_to(
     run.arg(format!("dir:{}", target.display())).finish().await
 }
 
-/// `skopeo copy` with options for its `end`, `src` or `dest`, that is the registry.
+/// Builds a `skopeo copy` command. `end` is the registry's side, `src` or `dest`.
 fn copy(
     world: &World,
     host: &Host,
@@ -94,7 +94,7 @@ fn copy(
     credentials: Credentials,
     end: &str,
 ) -> Result<Run> {
-    // Of its own, so that neither the user's logins nor the user's policy play a part.
+    // A separate home keeps the user's logins and policy out of the test.
     let home = world.directory("skopeo-home")?;
     let run = host
         .run("skopeo")

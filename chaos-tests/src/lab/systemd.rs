@@ -1,8 +1,8 @@
-//! A systemd of its own as the first process of a host, on a throw-away copy of this machine's files, with the units that
-//! darter ships.
+//! A separate systemd as a host's init process, running darter's shipped units on a throwaway copy
+//! of this machine's files.
 //!
-//! Not a container runtime: the machine's programs are used as they are, and nothing is limited. What systemd writes, files
-//! and cgroups, is gone with it.
+//! This is not a container runtime: it uses the machine's programs and sets no limits. The files
+//! and cgroups that systemd creates are removed with it.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use super::daemon::Daemon;
 use super::netns::Host;
 use super::world::World;
 
-/// Programs that it takes, beyond those of the lab.
+/// Required programs in addition to the lab's.
 pub(crate) const TOOLS: &[&str] = &[
     "systemd",
     "systemctl",
@@ -28,7 +28,7 @@ pub(crate) const TOOLS: &[&str] = &[
 
 pub(crate) const SERVICE: &str = "darter.service";
 
-/// What is installed, under the names that `deploy/systemd/README.md` gives.
+/// The units to install, named as in `deploy/systemd/README.md`.
 const UNITS: [(&str, &str); 2] = [
     (
         "darter.service",
@@ -41,19 +41,19 @@ const UNITS: [(&str, &str); 2] = [
 ];
 const SYSUSERS: &str = include_str!("../../../deploy/systemd/darter.sysusers.conf");
 
-/// All that is started.
+/// The boot target.
 const TARGET: (&str, &str) = (
     "lab.target",
     "[Unit]\nRequires=darter-proxy.socket darter.service\n",
 );
 
-/// Whose TLS the agent ends. Nobody asks for it.
+/// The host that the agent hijacks. No client requests it.
 const REGISTRY: &str = "registry.example.org";
 
-/// How long until the service runs. It takes a second; the machine may be busy.
+/// Time limit for the service to start, which takes a second on an idle machine.
 const BOOT_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Puts itself into a cgroup of its own, named $2, by a mount in $1 that nobody else sees, and goes on with the rest.
+/// Enters a new cgroup named $2 through a private mount in $1, then runs the remaining arguments.
 const ENTER: &str = r#"set -e
 mkdir "$1/cgroups"
 mount -t cgroup2 cgroup2 "$1/cgroups"
@@ -63,9 +63,10 @@ umount "$1/cgroups"
 shift 2
 exec unshare --mount --propagation private --pid --fork --kill-child --uts --ipc --cgroup "$@""#;
 
-/// Turns the machine's files, with what is in $1/files on top, into the root, and becomes systemd. The root is shared, since
-/// systemd hands over credentials by a mount that has to be seen in the service's namespace; settings of the kernel are
-/// read-only, since they are this machine's. $2 is the agent's binary.
+/// Makes an overlay of the machine's files and $1/files the root, and execs systemd. $2 is the
+/// agent binary. The root mount is shared, because systemd passes credentials through a mount that
+/// the service's namespace must see. Kernel settings are read-only, because they belong to the
+/// machine.
 const BOOT: &str = r#"set -e
 mkdir "$1/layer"
 mount -t tmpfs tmpfs "$1/layer"
@@ -100,7 +101,7 @@ mount --make-rshared /
 umount -l /before
 exec env -i container=lab PATH=/usr/bin:/bin:/usr/sbin:/sbin /lib/systemd/systemd --system --unit=lab.target --log-target=journal"#;
 
-/// Removes the cgroup $2 and all below it.
+/// Removes the cgroup $2 and its children.
 const CLEAR: &str = r#"set -e
 mount -t cgroup2 cgroup2 "$1/cgroups"
 find "$1/cgroups/$2" -depth -type d -exec rmdir {} +"#;
@@ -115,7 +116,7 @@ pub(crate) struct Systemd {
 }
 
 impl Systemd {
-    /// Boots it on `host`, with an agent that has no peers, and waits until the service runs.
+    /// Boots systemd on `host` with a standalone agent, and waits until the service runs.
     pub(crate) async fn boot(world: &World, host: &Host) -> Result<Self> {
         let dir = world.directory("systemd")?;
         let files = dir.join("files");
@@ -129,7 +130,7 @@ impl Systemd {
         }
         fs::write(sysusers.join("darter.conf"), SYSUSERS)?;
         let advertise = host.address.to_string();
-        // JSON is YAML too. A machine with a full disk may still run the lab.
+        // JSON is valid YAML. The lab must run on a nearly full disk too.
         let hijack =
             json!({"cert": "/etc/darter/ca.crt", "key": "/etc/darter/ca.key", "hosts": [REGISTRY]});
         let config = json!({
@@ -137,7 +138,7 @@ impl Systemd {
         });
         fs::write(etc.join("config.yaml"), config.to_string())?;
         fs::copy(super::cluster::secret(world).await?, etc.join("secret"))?;
-        // As root, as the README has it.
+        // Run as root, as the README describes.
         Run::new(&world.darter)
             .args(["gen-ca", "--hosts", REGISTRY, "--out"])
             .arg(&etc)
@@ -186,7 +187,7 @@ impl Systemd {
         waited
     }
 
-    /// A program beside systemd, with its files, its network, its processes.
+    /// Builds a command that runs in systemd's namespaces.
     pub(crate) fn run(&self, program: &str) -> Result<Run> {
         let parent = self.daemon.pid.as_raw_nonzero();
         let child = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
@@ -210,7 +211,7 @@ impl Systemd {
         Ok(value.trim().to_owned())
     }
 
-    /// What the service and systemd about it have said last.
+    /// Returns the latest journal entries of the service.
     pub(crate) async fn journal(&self) -> String {
         let shown = async {
             self.run("journalctl")?
@@ -223,7 +224,7 @@ impl Systemd {
             .unwrap_or_else(|error| format!("no journal: {error:#}"))
     }
 
-    /// Ends it and everything that it runs, as when a machine loses power, and removes its cgroups.
+    /// Stops systemd and its services as a power loss would, and removes its cgroups.
     pub(crate) async fn stop(self) -> Result<()> {
         self.daemon.kill().await?;
         let clear = || async {
@@ -238,7 +239,7 @@ impl Systemd {
             ]);
             run.arg(&self.dir).arg(&self.cgroup).output().await.is_ok()
         };
-        // The last processes end a moment after the first.
+        // The remaining processes exit shortly after init.
         wait_for("systemd's cgroups to be empty", BOOT_DEADLINE, clear).await
     }
 }

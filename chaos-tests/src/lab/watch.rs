@@ -1,5 +1,5 @@
-//! What many agents count, at little cost: one process asks all of them from a host of its own. A process per agent, as
-//! for a handful, would take more of two cores than fifty agents do.
+//! Collects the metrics of many agents with one process on a separate host. A process per agent
+//! would use more CPU than fifty agents do.
 
 use std::time::{Duration, Instant};
 
@@ -11,32 +11,32 @@ use super::command::{Run, wait_for};
 use super::netns::Host;
 use super::world::World;
 
-/// How long one agent may take to answer, on two cores that have fifty to start.
+/// Time limit for one agent to respond while two cores start fifty.
 const ANSWER_SECONDS: &str = "10";
 
-/// Ends each agent's answer.
+/// The end of each agent's response.
 const END: &str = "# EOF";
 
-/// A host that looks at agents and does nothing else.
+/// A host that only monitors agents.
 #[derive(Debug)]
 pub(crate) struct Watch {
     host: Host,
 }
 
 impl Watch {
-    /// Plugs it in.
+    /// Adds the host to the world.
     pub(crate) async fn new(world: &mut World) -> Result<Self> {
         Ok(Self {
             host: world.host("watch").await?,
         })
     }
 
-    /// What agents to be watched must have in their config: others can reach their admin port.
+    /// Returns the configuration that exposes a monitored agent's admin port.
     pub(crate) fn config() -> Value {
         json!({"admin": {"listen": format!("0.0.0.0:{ADMIN_PORT}")}})
     }
 
-    /// What each of the agents that run counts at the moment; an error unless all answer.
+    /// Returns the metrics of each running agent. Fails unless all respond.
     pub(crate) async fn metrics(&self, agents: &[Agent]) -> Result<Vec<Metrics>> {
         let running: Vec<&Agent> = agents.iter().filter(|agent| agent.is_running()).collect();
         let urls = running
@@ -61,8 +61,8 @@ impl Watch {
         Ok(answers.into_iter().map(Metrics::parse).collect())
     }
 
-    /// Waits until each of the agents that run counts `members`, itself included. Gives the time since `since`, by which
-    /// the last had answered; an error if that is more than `limit`.
+    /// Waits until each running agent counts `members`, including itself. Returns the time since
+    /// `since`, and fails if it exceeds `limit`.
     pub(crate) async fn members(
         &self,
         agents: &[Agent],

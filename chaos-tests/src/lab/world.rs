@@ -1,4 +1,4 @@
-//! What one case lives in: a network and a directory, both gone afterwards.
+//! The environment of one case: a network and a directory, both removed afterwards.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -9,16 +9,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::daemon::log_tail;
 use super::netns::{self, Host, Network};
 
-/// All names of all labs begin with this, then the process id.
+/// All lab names start with this and the process ID.
 const PREFIX: &str = "dt-";
 
-/// A Unix socket's path holds 107 bytes; dockerd appends up to 60 of its own to the directory that it is given.
+/// A Unix socket path holds 107 bytes, and dockerd appends up to 60 to its directory.
 const DIRECTORY_MAX_BYTES: usize = 40;
 
-/// A file that says that a directory is a lab's, so that no other of a similar name is ever removed.
+/// A marker file, so that cleanup never removes another directory with a similar name.
 const MARK: &str = ".darter-lab";
 
-/// How much of each log is shown after a failure.
+/// The number of lines shown from each log after a failure.
 const LOG_LINES: usize = 25;
 
 /// A network, a directory, and the binary under test.
@@ -30,7 +30,8 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// An empty world. `darter` is the agent's binary, `congestion` what its hosts regulate TCP by ([`Network::new`]).
+    /// Creates an empty world. `darter` is the agent binary, and `congestion` is the hosts' TCP
+    /// congestion control ([`Network::new`]).
     pub(crate) async fn new(darter: &Path, congestion: &str) -> Result<Self> {
         let prefix = format!("{PREFIX}{}", std::process::id());
         let dir = std::env::temp_dir().join(&prefix);
@@ -53,7 +54,7 @@ impl World {
         self.network.host(name).await
     }
 
-    /// Plugs in hosts `h1`, `h2`, ...
+    /// Adds hosts `h1`, `h2`, ...
     pub(crate) async fn hosts(&mut self, count: usize) -> Result<Vec<Host>> {
         let mut hosts = Vec::new();
         for number in 1..=count {
@@ -73,13 +74,14 @@ impl World {
     }
 }
 
-/// Runs `act` in a new world, which ends with it. The ends of all logs are shown where it fails.
+/// Runs `act` in a new world and removes the world afterwards. Prints the end of each log on
+/// failure.
 pub(crate) async fn live<T>(
     darter: &Path,
     congestion: &str,
     act: impl AsyncFnOnce(&mut World) -> Result<T>,
 ) -> Result<T> {
-    // The daemons are dropped, and with that killed, before what is left of their world is removed.
+    // Dropping the daemons kills them before the rest of the world is removed.
     let ended = async { act(&mut World::new(darter, congestion).await?).await }.await;
     if ended.is_err() {
         for log in logs() {
@@ -90,7 +92,8 @@ pub(crate) async fn live<T>(
     ended.and_then(|ended| removed.map(|()| ended))
 }
 
-/// Lets something run that makes worlds, and clears up: before it what earlier runs have left, and after Ctrl-C or SIGTERM.
+/// Runs a future that creates worlds. Cleans up after earlier runs first, and again on Ctrl-C or
+/// SIGTERM.
 pub(crate) async fn clearing_up(run: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     if rustix::process::geteuid().is_root() {
         remove_abandoned()
@@ -100,7 +103,7 @@ pub(crate) async fn clearing_up(run: impl Future<Output = Result<ExitCode>>) -> 
     tokio::select! {
         ended = run => ended,
         () = interrupted() => {
-            // Its daemons were dropped with it, and with that killed.
+            // Dropping the future has killed its daemons.
             remove().await?;
             eprintln!("interrupted, everything is cleared up");
             Ok(ExitCode::from(130))
@@ -108,7 +111,7 @@ pub(crate) async fn clearing_up(run: impl Future<Output = Result<ExitCode>>) -> 
     }
 }
 
-/// Ends with Ctrl-C or SIGTERM; never where neither can be listened for.
+/// Completes on Ctrl-C or SIGTERM, or never if the handlers cannot be installed.
 async fn interrupted() {
     let (Ok(mut interrupt), Ok(mut terminate)) = (
         signal(SignalKind::interrupt()),
@@ -122,7 +125,7 @@ async fn interrupted() {
     }
 }
 
-/// Paths of the logs that this process's world holds at the moment.
+/// Returns the paths of the logs in this process's world.
 fn logs() -> Vec<PathBuf> {
     let dir = std::env::temp_dir().join(format!("{PREFIX}{}", std::process::id()));
     let Ok(entries) = std::fs::read_dir(dir) else {
@@ -134,12 +137,12 @@ fn logs() -> Vec<PathBuf> {
     logs
 }
 
-/// Removes what this process's world consists of, however far it got, and whatever still runs in it.
+/// Removes this process's world, even a partial one, and kills its processes.
 async fn remove() -> Result<()> {
     remove_of(std::process::id()).await
 }
 
-/// Removes what labs left behind whose process is gone, as after `kill -9`.
+/// Removes the worlds of labs whose process is gone, as after `kill -9`.
 async fn remove_abandoned() -> Result<()> {
     let mut names = netns::existing(PREFIX);
     if let Ok(entries) = std::fs::read_dir(std::env::temp_dir()) {
@@ -171,7 +174,7 @@ async fn remove_abandoned() -> Result<()> {
 }
 
 async fn remove_of(owner: u32) -> Result<()> {
-    // With the dash, so that process 12 does not clear up after process 123.
+    // The dash keeps process 12 from removing the namespaces of process 123.
     let network = netns::remove_all(&format!("{PREFIX}{owner}-")).await;
     let dir = std::env::temp_dir().join(format!("{PREFIX}{owner}"));
     let files = if dir.join(MARK).is_file() {

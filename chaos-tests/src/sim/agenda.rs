@@ -1,14 +1,14 @@
-//! What is going to happen, in order.
+//! The event queue.
 //!
-//! Ten thousand nodes have a million events before them, most of them within milliseconds: one heap of all spends its time waiting
-//! for memory. So only those of the present moment lie in a heap, those of the next moments in a ring of lists, and the few that
-//! are further away in a heap of their own.
+//! Ten thousand nodes have a million pending events, most of them due within milliseconds. A single
+//! heap would be bound by memory latency. The queue therefore keeps the current moment in a heap,
+//! the next moments in a ring of lists, and the few later events in a second heap.
 
 use std::collections::BinaryHeap;
 
 use super::event::Event;
 
-/// Nanoseconds since the beginning.
+/// Nanoseconds since the start of the run.
 pub type Nanos = u64;
 
 /// A millisecond.
@@ -17,16 +17,16 @@ pub const MILLISECOND: Nanos = 1_000_000;
 /// A second.
 pub const SECOND: Nanos = 1000 * MILLISECOND;
 
-/// A moment is 2^15 ns, 33 us: with ten thousand nodes some hundred events.
+/// A moment is 2^15 ns, or 33 us. It holds a few hundred events with ten thousand nodes.
 const MOMENT_BITS: u32 = 15;
 
-/// Moments of the ring, 134 ms: bytes, messages and pulses lie within.
+/// The moments in the ring, 134 ms in total. This covers transfers, messages and pulses.
 const RING: u64 = 4096;
 
-/// The events to come. Of those for the same time the one that was put in first comes first.
+/// The pending events. Events with the same time are returned in insertion order.
 pub struct Agenda {
     present: BinaryHeap<Entry>,
-    /// The number of the present moment.
+    /// The index of the current moment.
     moment: u64,
     ring: Vec<Vec<Entry>>,
     in_ring: usize,
@@ -54,7 +54,7 @@ impl Default for Agenda {
 }
 
 impl Agenda {
-    /// Puts an event in.
+    /// Schedules an event.
     pub fn put(&mut self, at: Nanos, event: Event) {
         self.made += 1;
         let (entry, moment) = (
@@ -75,7 +75,7 @@ impl Agenda {
         }
     }
 
-    /// Takes the next event out.
+    /// Removes and returns the next event.
     pub fn take(&mut self) -> Option<(Nanos, Event)> {
         while self.present.is_empty() {
             let far = self.far.peek().map(|entry| entry.at >> MOMENT_BITS);
@@ -98,7 +98,7 @@ impl Agenda {
         self.present.pop().map(|entry| (entry.at, entry.event))
     }
 
-    /// How many events were put in so far.
+    /// Returns the number of events scheduled so far.
     #[must_use]
     pub fn made(&self) -> u64 {
         self.made
@@ -107,7 +107,7 @@ impl Agenda {
 
 impl Ord for Entry {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        // The heap gives the greatest first.
+        // Reversed, because `BinaryHeap` is a max-heap.
         (other.at, other.number).cmp(&(self.at, self.number))
     }
 }

@@ -1,4 +1,5 @@
-//! What a node's client reads: the layers in their order, a few at a time. The next are begun before it asks, as in the agent.
+//! A node's client, which reads the layers in order, a few at a time. Later layers are prefetched
+//! as in the agent.
 
 use darter_swarm::ahead::Move;
 use darter_swarm::holdings::quarters;
@@ -12,11 +13,11 @@ use super::node::PULSE;
 use super::plan;
 use super::world::{Content, Node, Pull, World};
 
-/// A client's one reader of a layer.
+/// The client's only reader of a layer.
 const READER: ReaderId = ReaderId(1);
 
 impl World {
-    /// The client has seen the manifest: it reads the first layers.
+    /// Starts a client that has the manifest on its first layers.
     pub(super) fn join(&mut self, node: NodeNumber) {
         if node < self.scenario.holders {
             return self.hold(node);
@@ -32,7 +33,8 @@ impl World {
         self.after(PULSE, Event::Pulse(node));
     }
 
-    /// The node has the image, or the beginning of each layer, from before. Its client asks for nothing, and its homes know.
+    /// Sets up a node that already holds the image or a prefix of each layer, and registers it with
+    /// the homes. Its client requests nothing.
     fn hold(&mut self, node: NodeNumber) {
         let now = self.instant();
         for (layer, Content { id, geometry }) in (0..).zip(self.layers.clone()) {
@@ -52,7 +54,7 @@ impl World {
         self.after(PULSE, Event::Pulse(node));
     }
 
-    /// Lets the client ask for the next layers, as many at a time as it does.
+    /// Requests the next layers, up to the client's concurrency.
     fn read_on(&mut self, node: NodeNumber) {
         let (now, instant, layers) = (self.now, self.instant(), self.layers.len());
         loop {
@@ -93,7 +95,7 @@ impl World {
         self.read_ahead(node);
     }
 
-    /// The client has a piece of a layer that it has asked for.
+    /// Notes that the client has received a piece of a requested layer.
     fn given(&mut self, node: NodeNumber, layer: Layer) {
         let Node { pulls, ahead, .. } = &mut self.nodes[node as usize];
         if let Some(asked) = pulls[layer as usize].asked {
@@ -101,7 +103,7 @@ impl World {
         }
     }
 
-    /// The client has all of it.
+    /// Notes that the client has received the whole layer.
     fn end_request(&mut self, node: NodeNumber, layer: Layer) {
         let now = self.instant();
         let Node { pulls, ahead, .. } = &mut self.nodes[node as usize];
@@ -110,7 +112,7 @@ impl World {
         }
     }
 
-    /// Begins layers before the client asks for them, when the agent would, or always as many as the scenario says.
+    /// Prefetches layers as the agent would, or a fixed number if the scenario sets one.
     fn read_ahead(&mut self, node: NodeNumber) {
         if let Some(most) = self.scenario.ahead {
             let this = &self.nodes[node as usize];
@@ -148,7 +150,7 @@ impl World {
                     self.begin_ahead(node, layer);
                     self.pull(node, layer).ahead = Some(id);
                 }
-                // It is the client's now, and goes on.
+                // The client has taken over the pull, which continues.
                 Some(Move::Stop { id }) => ahead.stopped(id, 0, now),
                 None => break,
             }
@@ -163,7 +165,7 @@ impl World {
         }
     }
 
-    /// It is time to see whether the next layer is to be begun, unless that was put off.
+    /// Handles the prefetch timer, unless it has been rescheduled.
     pub(super) fn look_ahead(&mut self, node: NodeNumber, at: Nanos) {
         let looks_ahead = &mut self.nodes[node as usize].looks_ahead;
         if *looks_ahead == Some(at) {
@@ -172,7 +174,7 @@ impl World {
         }
     }
 
-    /// A layer that was begun before the client asked for it may be whole.
+    /// Finishes a prefetch if its layer is complete.
     pub(super) fn end_ahead(&mut self, node: NodeNumber, layer: Layer) {
         let now = self.instant();
         let complete = self.task(node, layer).is_some_and(Task::is_complete);
@@ -189,7 +191,7 @@ impl World {
         self.tell(node, layer, |task| task.handle_background(true, now));
     }
 
-    /// Begins a layer, if it is not begun.
+    /// Starts pulling a layer unless it has already started.
     fn begin_layer(&mut self, node: NodeNumber, layer: Layer) {
         if usize::from(layer) < self.nodes[node as usize].pulls.len() {
             return;
@@ -205,7 +207,7 @@ impl World {
         self.with(node, |_| ());
     }
 
-    /// Lets the client take what has come.
+    /// Delivers the available pieces to the client.
     pub(super) fn client_reads(&mut self, node: NodeNumber, layer: Layer) {
         let now = self.now;
         let Some(have) = self.task(node, layer).map(Task::have) else {

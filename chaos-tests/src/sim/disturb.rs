@@ -1,4 +1,4 @@
-//! What goes wrong: nodes die or stand still, and gossip tells of the dead.
+//! Fault injection: nodes die or freeze, and gossip reports the deaths.
 
 use rand::RngExt as _;
 
@@ -7,23 +7,23 @@ use super::event::{Event, NodeNumber};
 use super::plan;
 use super::world::World;
 
-/// When everybody has heard what one node has told all.
+/// The time for gossip to reach all members.
 pub(super) const GOSSIP: Nanos = 500 * MILLISECOND;
 
-/// When gossip has found out that a member is dead, at the earliest and the latest.
+/// The range of times that gossip takes to detect a death.
 const DETECTED: std::ops::Range<Nanos> = 6 * SECOND..8 * SECOND;
 
-/// A connection on which nothing comes ends after this.
+/// The idle timeout of a connection.
 const IDLE: Nanos = 5 * SECOND;
 
-/// An upload to a node from which nothing comes is given up after this: the agent's time.
+/// The agent's timeout for an upload to a silent receiver.
 const SILENT_RECEIVER: Nanos = 500 * MILLISECOND;
 
-/// How long a frozen node stands still.
+/// The duration of a freeze.
 const FROZEN_FOR: Nanos = 20 * SECOND;
 
 impl World {
-    /// Once the first node has half of the image, what was planned for the middle happens.
+    /// Injects the planned faults once the first node has half of the image.
     pub(super) fn middle(&mut self, node: NodeNumber) {
         if self.disturbed || self.plan.killed.is_empty() && self.plan.frozen.is_empty() {
             return;
@@ -90,7 +90,7 @@ impl World {
         }
     }
 
-    /// Turns of those from whom nothing has come for a while are given up.
+    /// Cancels the turns of peers that have been silent for too long.
     pub(super) fn forsake_the_silent(&mut self, node: NodeNumber) {
         let (now, instant, nodes) = (self.now, self.instant(), &self.nodes);
         let since = |peer| nodes[plan::number(peer) as usize].still_since;
@@ -99,7 +99,7 @@ impl World {
         self.with(node, |_| ());
     }
 
-    /// Gossip has told a node that another is down.
+    /// Handles gossip that another node is down.
     pub(super) fn gone(&mut self, node: NodeNumber, other: NodeNumber) {
         let (name, now) = (self.nodes[other as usize].id, self.instant());
         self.nodes[node as usize].gone.insert(other);

@@ -1,4 +1,4 @@
-//! What can happen.
+//! The simulator's events.
 
 use std::rc::Rc;
 
@@ -10,53 +10,53 @@ use darter_tracker::PieceRange;
 use super::agenda::Nanos;
 use super::links::FlowId;
 
-/// The number of a node.
+/// The index of a node.
 pub type NodeNumber = u32;
 
-/// The number of a layer.
+/// The index of a layer.
 pub type Layer = u16;
 
-/// Something that happens. Where a node is named first, it happens to that node.
+/// An event. The first node in a variant is the one that it happens to.
 #[derive(Debug)]
 pub enum Event {
-    /// A client asks for the image.
+    /// A client requests the image.
     Join(NodeNumber),
-    /// What a node wanted to be woken for.
+    /// A node's timer fires.
     Wake(NodeNumber, Nanos),
-    /// It is time to look who is alive.
+    /// The periodic liveness check is due.
     Pulse(NodeNumber),
-    /// It may be time to begin a layer before the client asks for it.
+    /// The prefetch timer fires.
     LookAhead(NodeNumber, Nanos),
-    /// Another node has said something about a layer.
+    /// A message about a layer arrives from another node.
     Said(NodeNumber, NodeNumber, Layer, Message),
-    /// Another node has not answered the message of this number.
+    /// Another node has not responded to the message with this number.
     Unanswered(NodeNumber, NodeNumber, Layer, u64),
-    /// The connection with another node is dead.
+    /// The connection to another node has died.
     Parted(NodeNumber, NodeNumber),
-    /// What a node holds more has come to neighbours.
+    /// A node's announcement of new pieces reaches its neighbours.
     Have(NodeNumber, Layer, Rc<[NodeNumber]>, Rc<[PieceRange]>),
-    /// The same, to one of them, later.
+    /// The same announcement reaches one neighbour late.
     HaveLate(NodeNumber, NodeNumber, Layer, Rc<[PieceRange]>),
-    /// A turn that the node has offered has lapsed, if nothing was said to it.
+    /// An offered turn expires, unless the peer has responded.
     Lapsed(NodeNumber, Ticket),
-    /// A chunk has left a place.
+    /// A chunk has left a node or the registry.
     ChunkLeft(NodeNumber),
     /// A chunk has arrived.
     ChunkArrived(NodeNumber, FlowId, u64),
-    /// The receiver has acknowledged all of a piece.
+    /// The receiver has acknowledged a whole piece.
     Acknowledged(NodeNumber, Ticket),
-    /// The registry begins to answer.
+    /// The registry starts to respond.
     RegistryAnswers(NodeNumber, Layer, RunId),
-    /// Gossip tells that a member is down.
+    /// Gossip reports that a member is down.
     Gone(NodeNumber, NodeNumber),
     /// The node dies.
     Kill(NodeNumber),
-    /// The node stands still, or goes on.
+    /// The node freezes or resumes.
     Freeze(NodeNumber, bool),
 }
 
 impl Event {
-    /// The node that it happens to; `None` for what happens to links and neighbours.
+    /// Returns the affected node, or `None` for events of links and neighbours.
     #[must_use]
     pub fn node(&self) -> Option<NodeNumber> {
         match self {

@@ -1,7 +1,9 @@
-//! What bytes take: every node has a way out and a way in, each with its rate; the registry has a way out.
+//! The network model. Every node has an uplink and a downlink with their own rates, and the
+//! registry has an uplink.
 //!
-//! A flow is cut into chunks. A way out gives its flows one chunk in turn; a way in takes chunks as they come. A flow has few
-//! chunks on the way, so one whose receiver is busy leaves the sender's time to others.
+//! A flow is split into chunks. An uplink sends one chunk per flow in rotation, and a downlink
+//! receives chunks in order of arrival. A flow has only a few chunks in transit, so a busy receiver
+//! leaves the sender's capacity to other flows.
 
 use std::collections::VecDeque;
 
@@ -11,57 +13,58 @@ use darter_tracker::PieceIndex;
 
 use super::agenda::{Nanos, SECOND};
 
-/// Chunks of a flow that are on the way at a time, beside what the wire itself holds: one that leaves, one that arrives, one more.
+/// A flow's chunks in transit, on top of what the wire holds: one leaving, one arriving and one
+/// more.
 const WINDOW: u64 = 3;
 
-/// A chunk is a piece's eighth, within these bounds: small enough that a piece is not held up by whole others, large enough
-/// that a run of ten thousand nodes has few of them.
+/// A chunk is an eighth of a piece, within these bounds. Larger chunks would delay pieces behind
+/// each other, and smaller ones would slow a run of ten thousand nodes.
 const CHUNKS_PER_PIECE: u64 = 8;
 const CHUNK_MIN: u64 = 16 * 1024;
 const CHUNK_MAX: u64 = 256 * 1024;
 
-/// Names a flow among all that there have been.
+/// A flow ID that is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FlowId {
     slot: u32,
     generation: u32,
 }
 
-/// What a flow carries.
+/// The payload of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cargo {
     /// A piece from a peer.
     Piece {
-        /// The layer's number.
+        /// The layer's index.
         layer: u16,
         /// The piece.
         piece: PieceIndex,
-        /// The sender's name for it.
+        /// The sender's ticket for the upload.
         ticket: Ticket,
     },
-    /// A response of the registry.
+    /// A response from the registry.
     Run {
-        /// The layer's number.
+        /// The layer's index.
         layer: u16,
-        /// The receiver's name for it.
+        /// The receiver's ID for the run.
         run: RunId,
     },
 }
 
-/// Bytes on their way from one place to another.
+/// A transfer between two endpoints.
 #[derive(Clone, Copy, Debug)]
 pub struct Flow {
-    /// Where they come from.
+    /// The sender.
     pub from: u32,
-    /// Where they go.
+    /// The receiver.
     pub to: u32,
-    /// What they are.
+    /// The payload.
     pub cargo: Cargo,
-    /// How many may be sent by now.
+    /// Bytes that may be sent so far.
     pub allowed: u64,
-    /// How many were sent.
+    /// Bytes sent.
     pub sent: u64,
-    /// How many have arrived.
+    /// Bytes received.
     pub received: u64,
     waiting: bool,
 }
@@ -79,35 +82,35 @@ struct In {
     free_at: Nanos,
 }
 
-/// All ways and flows.
+/// All links and flows.
 pub struct Links {
     outs: Vec<Out>,
     ins: Vec<In>,
     flows: Vec<(u32, Option<Flow>)>,
     free: Vec<u32>,
     chunk: u64,
-    /// Bytes of a flow that are on the way at a time.
+    /// Limit on a flow's bytes in transit.
     window: u64,
 }
 
-/// What a way out has to do next.
+/// A chunk that an uplink is sending.
 pub struct Sending {
-    /// When the chunk has left.
+    /// The time at which the chunk has left.
     pub until: Nanos,
 }
 
-/// A chunk that has left.
+/// A chunk that has left its sender.
 pub struct Left {
-    /// Whose.
+    /// The chunk's flow.
     pub flow: FlowId,
-    /// How many bytes.
+    /// The chunk's size.
     pub bytes: u64,
-    /// When it has arrived.
+    /// The time of arrival.
     pub arrives: Nanos,
 }
 
 impl Links {
-    /// Links without nodes, for pieces of this size, whose wire holds so many bytes in each direction.
+    /// Creates an empty network for this piece size. The wire holds `wire_bytes` in each direction.
     #[must_use]
     pub fn new(piece_bytes: u64, wire_bytes: u64) -> Self {
         let chunk = (piece_bytes / CHUNKS_PER_PIECE).clamp(CHUNK_MIN, CHUNK_MAX);
@@ -122,7 +125,7 @@ impl Links {
         }
     }
 
-    /// Adds a place, and returns its number.
+    /// Adds an endpoint and returns its index.
     pub fn add(&mut self, out_bits_per_second: u64, in_bits_per_second: u64) -> u32 {
         self.outs.push(Out {
             bits_per_second: out_bits_per_second,
@@ -135,7 +138,7 @@ impl Links {
         (self.outs.len() - 1) as u32
     }
 
-    /// Begins a flow of which `allowed` bytes may be sent.
+    /// Opens a flow that may send `allowed` bytes.
     pub fn open(&mut self, from: u32, to: u32, allowed: u64, cargo: Cargo) -> FlowId {
         let flow = Flow {
             from,
@@ -168,7 +171,7 @@ impl Links {
         self.line_up(id);
     }
 
-    /// A flow, unless it is over.
+    /// Returns a flow unless it is closed.
     #[must_use]
     pub fn flow(&self, id: FlowId) -> Option<&Flow> {
         self.flows
@@ -186,7 +189,7 @@ impl Links {
             .as_mut()
     }
 
-    /// Ends a flow. What is on its way is lost.
+    /// Closes a flow. Its chunks in transit are lost.
     pub fn close(&mut self, id: FlowId) -> Option<Flow> {
         let entry = self
             .flows
@@ -198,7 +201,7 @@ impl Links {
         Some(flow)
     }
 
-    /// The flows from or to a place.
+    /// Returns the flows from or to an endpoint.
     pub fn of(&self, place: u32) -> Vec<FlowId> {
         let all = self.flows.iter().zip(0u32..);
         let live = all.filter_map(|((generation, flow), slot)| {
@@ -215,12 +218,12 @@ impl Links {
             .collect()
     }
 
-    /// Nothing leaves a place while it is stopped.
+    /// Pauses or resumes an endpoint's uplink.
     pub fn stop(&mut self, place: u32, stopped: bool) {
         self.outs[place as usize].stopped = stopped;
     }
 
-    /// Lets the way out of `place` begin with its next chunk, if it is idle and has one.
+    /// Starts the next chunk on the uplink of `place`, if it is idle and has one.
     pub fn begin(&mut self, place: u32, now: Nanos) -> Option<Sending> {
         if self.outs[place as usize].sending.is_some() || self.outs[place as usize].stopped {
             return None;
@@ -244,7 +247,7 @@ impl Links {
         }
     }
 
-    /// The chunk that `place` was sending has left; `None` if its flow is over.
+    /// Completes the chunk that `place` was sending. Returns `None` if its flow is closed.
     pub fn left(&mut self, place: u32, latency: Nanos, now: Nanos) -> Option<Left> {
         let (id, bytes) = self.outs[place as usize].sending.take()?;
         let flow = self.flow_mut(id)?;
@@ -260,7 +263,7 @@ impl Links {
         })
     }
 
-    /// A chunk has arrived; returns the flow as it is now, unless it is over.
+    /// Records a chunk's arrival and returns the updated flow, unless it is closed.
     pub fn arrived(&mut self, id: FlowId, bytes: u64) -> Option<Flow> {
         let flow = self.flow_mut(id)?;
         flow.received += bytes;
@@ -285,7 +288,7 @@ fn can_send(flow: &Flow, window: u64) -> bool {
     flow.sent < flow.allowed && flow.sent - flow.received < window
 }
 
-/// How long so many bytes take at this rate.
+/// Returns the time to send `bytes` at this rate.
 #[must_use]
 pub fn takes(bytes: u64, bits_per_second: u64) -> Nanos {
     (u128::from(bytes) * 8 * u128::from(SECOND) / u128::from(bits_per_second.max(1))) as Nanos
@@ -295,7 +298,7 @@ pub fn takes(bytes: u64, bits_per_second: u64) -> Nanos {
 mod tests {
     use super::*;
 
-    /// Carries every flow through and tells when each has arrived whole.
+    /// Runs all flows to completion and returns their finishing times.
     fn carry(links: &mut Links, places: u32, flows: &[(FlowId, u64)]) -> Vec<Nanos> {
         let mut events = std::collections::BTreeMap::new();
         let mut done = vec![0; flows.len()];
@@ -338,7 +341,7 @@ mod tests {
     fn a_full_receiver_leaves_the_senders_time_to_others() {
         const MIB: u64 = 1 << 20;
         let mut links = Links::new(MIB, 0);
-        // 8 Mb/s are a byte per microsecond.
+        // 8 Mb/s is one byte per microsecond.
         let fast = links.add(8_000_000, 8_000_000);
         let slow = links.add(8_000_000, 800_000);
         let other = links.add(8_000_000, 8_000_000);
@@ -351,7 +354,7 @@ mod tests {
             (links.open(fast, other, 8 * MIB, cargo), 8 * MIB),
         ];
         let done = carry(&mut links, 3, &flows);
-        // The slow one takes a tenth of the sender's rate, the other nearly all that is left.
+        // The slow flow takes a tenth of the sender's rate, and the other nearly all the rest.
         let (alone, both) = (takes(MIB, 800_000), takes(8 * MIB, 8_000_000) * 10 / 9);
         assert!(done[0] >= alone && done[0] < alone * 11 / 10, "{done:?}");
         assert!(done[1] < both * 11 / 10, "{done:?} {both}");

@@ -1,4 +1,4 @@
-//! What happens to a node, and what it wants to have done.
+//! Delivers events to a node and carries out its outputs.
 
 use std::rc::Rc;
 
@@ -16,19 +16,19 @@ use super::event::{Event, Layer, NodeNumber};
 use super::plan::{self, Character};
 use super::world::{PACKET_BYTES, Run, World};
 
-/// How often nodes are told who is alive, as in an agent.
+/// The interval of liveness checks, as in an agent.
 pub(super) const PULSE: Nanos = times::PULSE.as_nanos() as Nanos;
 
-/// A call to a member from which nothing comes fails after this, as in an agent.
+/// The timeout for a call to a silent member, as in an agent.
 const CALL_FAILS: Nanos = times::GONE.as_nanos() as Nanos;
 
-/// A handshake that nobody answers.
+/// The timeout for an unanswered handshake.
 const HANDSHAKE_FAILS: Nanos = 3 * SECOND;
 
-/// An offer of a turn, and its answer, beside the packet.
+/// The size of a turn offer or its response, excluding the packet.
 const TURN_BYTES: u64 = 12;
 
-/// How many bytes something has on the wire. What cannot be encoded is never sent.
+/// Returns a message's size on the wire. A message that cannot be encoded is never sent.
 fn bytes_of(message: &impl Serialize) -> u64 {
     postcard::experimental::serialized_size(message).unwrap_or(0) as u64
 }
@@ -41,7 +41,7 @@ impl World {
             Event::Wake(node, at) => {
                 let wake = &mut self.nodes[node as usize].wake;
                 if *wake == at {
-                    // Spent, so that the next one is set even for the same moment.
+                    // Clear the timer, so that the next one is scheduled even for the same time.
                     *wake = Nanos::MAX;
                     self.with(node, |core| core.handle_timeout(now));
                 }
@@ -69,7 +69,7 @@ impl World {
         }
     }
 
-    /// Lets a node know of something, and does what it wants then.
+    /// Applies an input to a node and carries out the resulting outputs.
     pub(super) fn with(&mut self, node: NodeNumber, tell: impl FnOnce(&mut Core)) {
         tell(&mut self.cores[node as usize]);
         while let Some(output) = self.cores[node as usize].poll_output() {
@@ -83,7 +83,7 @@ impl World {
         }
     }
 
-    /// The same for its registry and its readers, which concern one layer.
+    /// Does the same for one layer's task, for input from the registry or a reader.
     pub(super) fn tell(&mut self, node: NodeNumber, layer: Layer, tell: impl FnOnce(&mut Task)) {
         let (task, now) = (self.layers[layer as usize].id, self.instant());
         self.with(node, |core| core.tell(&task, now, tell));
@@ -98,7 +98,7 @@ impl World {
         self.after(PULSE, Event::Pulse(node));
     }
 
-    /// Lets a node's home tell others what it has to tell.
+    /// Lets a node's home compare its state with other homes.
     fn compare_homes(&mut self, node: NodeNumber) {
         let (now, layers, ranks, this) = (
             self.instant(),
@@ -140,14 +140,14 @@ impl World {
         self.with(node, |_| ());
     }
 
-    /// Tells a home what gossip has told.
+    /// Passes gossip about a layer to a node's home.
     fn teach(&mut self, node: NodeNumber, layer: Layer) {
         let (content, now, seed) = (
             &self.layers[layer as usize],
             self.instant(),
             self.scenario.seed,
         );
-        // Its own store tells it of what it had before.
+        // A home learns of its own earlier holdings from its store.
         let counts = |other: NodeNumber| other != node || node < self.scenario.holders;
         let heard = self.gossip[layer as usize]
             .iter()
@@ -257,7 +257,7 @@ impl World {
     }
 
     fn say(&mut self, node: NodeNumber, to: NodeNumber, layer: Layer, message: Message) {
-        // The homes that the message keeps busy.
+        // The homes whose load this message counts towards.
         let (both, now) = ([node, to], self.now);
         let (bytes, homes) = match &message {
             Message::Call(_, call) if matches!(**call, Call::Compare(_)) => {
@@ -298,7 +298,7 @@ impl World {
         self.send(bytes, Event::Said(to, node, layer, message));
     }
 
-    /// A piece has come from a peer.
+    /// Handles a piece from a peer.
     pub(super) fn piece_came(
         &mut self,
         node: NodeNumber,
@@ -330,11 +330,11 @@ impl World {
         self.came(node, layer);
     }
 
-    /// A layer has more pieces: its client reads on.
+    /// Advances the client after a layer has gained pieces.
     pub(super) fn came(&mut self, node: NodeNumber, layer: Layer) {
         self.client_reads(node, layer);
         self.end_ahead(node, layer);
-        // What the node has and cannot give to its client yet.
+        // Count the bytes that the node holds behind a gap and cannot deliver yet.
         let behind = |task: &Task| {
             let have = task.have();
             u64::from(have.count() - have.prefix())

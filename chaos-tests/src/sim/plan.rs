@@ -1,4 +1,4 @@
-//! What is drawn from the seed before anything happens: who begins when, who is slow, who lies, who dies.
+//! The random choices made before a run: start times, and the slow, lying and dying nodes.
 
 use darter_tracker::{Digest, NodeId, TaskId};
 use rand::rngs::StdRng;
@@ -10,42 +10,42 @@ use super::agenda::Nanos;
 use super::event::NodeNumber;
 use super::scenario::Scenario;
 
-/// A slow node's way out has this part of the rate.
+/// A slow node's uplink has the normal rate divided by this.
 const SLOW_PART: u64 = 4;
 
-/// How a node behaves to those who ask it for pieces.
+/// How a node responds to requests for pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Character {
-    /// As it should.
+    /// It serves correct pieces.
     Honest,
-    /// It gives wrong bytes.
+    /// It serves wrong bytes.
     Lying,
-    /// It gives nothing.
+    /// It serves nothing.
     Lazy,
 }
 
-/// One node.
+/// The plan for one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planned {
-    /// When its client asks for the image, in nanoseconds.
+    /// The time at which its client requests the image, in nanoseconds.
     pub begins: Nanos,
-    /// Rate of its way out, in bits per second.
+    /// Its uplink rate in bits per second.
     pub out: u64,
-    /// How it behaves.
+    /// Its behaviour towards peers.
     pub character: Character,
-    /// Which view of the membership it has.
+    /// The index of its membership view.
     pub view: u32,
 }
 
-/// All that is drawn.
+/// All random choices of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The nodes, by their numbers.
+    /// The nodes, by index.
     pub nodes: Vec<Planned>,
-    /// Those that are killed in the middle.
+    /// The nodes that are killed mid-pull.
     pub killed: Vec<NodeNumber>,
-    /// Those that freeze in the middle.
+    /// The nodes that freeze mid-pull.
     pub frozen: Vec<NodeNumber>,
 }
 
@@ -94,7 +94,8 @@ impl Plan {
     }
 }
 
-/// The name of a node: its number, so that it is found again, and what the seed says, since homes are chosen by names.
+/// Returns a node's ID. It embeds the index for lookups, and the rest depends on the seed because
+/// IDs determine homes.
 #[must_use]
 pub fn name(number: NodeNumber, seed: u64) -> NodeId {
     let mut rng = StdRng::seed_from_u64(seed ^ u64::from(number).rotate_left(32));
@@ -103,7 +104,7 @@ pub fn name(number: NodeNumber, seed: u64) -> NodeId {
     NodeId::from_bytes(bytes)
 }
 
-/// The number of the node with this name.
+/// Returns the index of the node with this ID.
 #[must_use]
 pub fn number(name: NodeId) -> NodeNumber {
     let bytes = name.as_bytes();
@@ -112,7 +113,7 @@ pub fn number(name: NodeId) -> NodeNumber {
         .fold(0, |number, byte| number << 8 | u32::from(*byte))
 }
 
-/// The task of moving a layer.
+/// Returns the task ID of a layer.
 #[must_use]
 pub fn task(layer: u16, seed: u64) -> TaskId {
     let mut rng = StdRng::seed_from_u64(seed.rotate_left(17) ^ u64::from(layer));

@@ -1,4 +1,4 @@
-//! What a run has shown.
+//! The results of a run.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,104 +7,104 @@ use super::links::takes;
 use super::scenario::Scenario;
 use super::world::World;
 
-/// What is counted while it runs. Bytes, unless it says otherwise.
+/// The counters of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
-    /// Blob bytes that left the registry.
+    /// Blob bytes sent by the registry.
     pub registry_bytes: u64,
-    /// Those that left each holder.
+    /// Blob bytes sent by each initial holder.
     pub held_bytes: Vec<u64>,
-    /// Requests that it answered or refused.
+    /// Requests to the registry.
     pub registry_requests: u64,
-    /// Those that it refused.
+    /// Requests that the registry refused.
     pub registry_refusals: u64,
-    /// Pieces that came from peers.
+    /// Piece bytes received from peers.
     pub peer_bytes: u64,
-    /// The same as a count.
+    /// Pieces received from peers.
     pub peer_pieces: u64,
-    /// What was moved between peers and was of no use: cut off, twice, wrong.
+    /// Useless bytes between peers: aborted, duplicate or wrong.
     pub wasted_bytes: u64,
-    /// Everything that is said beside pieces, packet headers included.
+    /// Bytes other than pieces, including packet headers.
     pub control_bytes: u64,
-    /// Calls to homes, a count.
+    /// Calls to homes.
     pub calls: u64,
-    /// Turns that were asked for at peers, a count.
+    /// Turns requested from peers.
     pub asked: u64,
-    /// Turns that were offered and left to others, a count.
+    /// Turns that were offered and declined.
     pub declined: u64,
-    /// News of pieces, a count per neighbour that is told.
+    /// Piece announcements, counted per neighbour.
     pub news: u64,
-    /// Requests for pieces that were answered with "busy", a count.
+    /// Piece requests that got a "busy" response.
     pub busy: u64,
-    /// How often the registry was asked in the swarm's place, a count.
+    /// Fallbacks to the registry.
     pub fallbacks: u64,
-    /// What happened in all, a count.
+    /// Events handled.
     pub events: u64,
 }
 
-/// The outcome. Times are in seconds of virtual time, from the moment that the first client could have begun.
+/// The result of a run. Times are virtual seconds since the earliest possible client start.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// What was played.
+    /// The scenario of the run.
     pub scenario: Scenario,
-    /// Clients that have everything.
+    /// Clients that finished.
     pub done: u32,
-    /// Clients whose node lives and that have not.
+    /// Clients that did not finish although their node is alive.
     pub unfinished: u32,
-    /// The least that any scheme could take, for the last: what the registry has to send once, what the last to begin has to take
-    /// in, what all ways out have to carry.
+    /// The minimum time for the last client under any scheme, given the registry's uplink, the last
+    /// starter's downlink and all uplinks together.
     pub bound_s: f64,
-    /// When the last was done, over the bound.
+    /// The last finishing time, divided by the bound.
     pub last: f64,
-    /// When 99 of a hundred were done, over the bound.
+    /// The 99th percentile of finishing times, divided by the bound.
     pub p99: f64,
-    /// When half were done, over the bound.
+    /// The median finishing time, divided by the bound.
     pub p50: f64,
-    /// How long a client waited for the first piece of its first layer, for half of them.
+    /// The median wait for the first piece of the first layer.
     pub first_byte_p50_s: f64,
-    /// The same for the one that waited longest.
+    /// The longest wait for the first piece of the first layer.
     pub first_byte_max_s: f64,
-    /// The longest that a client waited for the next piece of something that it reads, for half of them.
+    /// The median of each client's longest wait for its next piece.
     pub stall_p50_s: f64,
-    /// The same for 99 of a hundred.
+    /// The 99th percentile of the same.
     pub stall_p99_s: f64,
-    /// The same for the one that waited longest.
+    /// The maximum of the same.
     pub stall_max_s: f64,
-    /// The most that a node had at a time behind pieces that it lacked, over the image, for half of them: what clients are given, and
-    /// what is hashed, all at once when the gap closes.
+    /// The median of each node's peak bytes behind missing pieces, in copies of the image. These
+    /// are delivered and hashed in one burst when the gap closes.
     pub behind_gaps_p50: f64,
-    /// Blob bytes that left the registry, over the image.
+    /// Blob bytes sent by the registry, in copies of the image.
     pub egress: f64,
-    /// Bytes that left the busiest of those that had the image before, over the image.
+    /// Bytes sent by the busiest initial holder, in copies of the image.
     pub holder: f64,
     /// Requests to the registry.
     pub registry_requests: u64,
-    /// Those that it refused.
+    /// Requests that the registry refused.
     pub registry_refusals: u64,
-    /// Everything said beside pieces, over the pieces' bytes.
+    /// Control bytes divided by piece bytes.
     pub control: f64,
-    /// The worst second of the busiest home: bytes of calls and answers.
+    /// Bytes of calls and replies in the busiest second of the busiest home.
     pub home_bytes_per_s: u64,
-    /// Bytes that were of no use, over the bytes of all images.
+    /// Useless bytes divided by the bytes of all nodes' images.
     pub wasted: f64,
-    /// How often the registry was asked in the swarm's place.
+    /// Fallbacks to the registry.
     pub fallbacks: u64,
-    /// Requests for pieces that were answered with "busy".
+    /// Piece requests that got a "busy" response.
     pub busy: u64,
     /// Calls to homes.
     pub calls: u64,
-    /// Turns that were asked for, per piece that came from a peer: the agents' CPU time goes by messages.
+    /// Turns requested per piece from a peer. An agent's CPU time scales with messages.
     pub asked_per_piece: f64,
-    /// Turns that were offered and left to others, likewise.
+    /// Turns declined per piece from a peer.
     pub declined_per_piece: f64,
-    /// Neighbours that were told of pieces, likewise.
+    /// Announcements to neighbours per piece from a peer.
     pub news_per_piece: f64,
-    /// Events that happened.
+    /// Events handled.
     pub events: u64,
 }
 
 impl Report {
-    /// What a world that is at its end has to show.
+    /// Builds the report of a finished world.
     #[must_use]
     pub fn of(world: &World) -> Self {
         let (scenario, tally) = (&world.scenario, &world.tally);
@@ -171,8 +171,8 @@ impl Report {
     }
 }
 
-/// The fluid bound: whoever has it, holders or the registry, has to send everything once, the last to begin has to take everything
-/// in, and everybody's copies have to leave somebody's way out.
+/// Returns the fluid bound. The holders or the registry must send one copy, the last starter must
+/// receive one, and all uplinks together must carry one per node.
 fn bound(world: &World) -> Nanos {
     let scenario = &world.scenario;
     let bytes = scenario.bytes();
@@ -207,7 +207,7 @@ fn bound(world: &World) -> Nanos {
     ))
 }
 
-/// The value that `percent` of a hundred do not exceed; 0 of none.
+/// Returns a percentile of sorted values, or 0 if there are none.
 fn percentile(sorted: &[Nanos], percent: usize) -> Nanos {
     let at = (sorted.len() * percent).div_ceil(100).max(1) - 1;
     sorted.get(at).copied().unwrap_or(0)

@@ -1,4 +1,4 @@
-//! What can be asked of the simulator.
+//! The simulator's parameters.
 
 use std::time::Duration;
 
@@ -7,38 +7,38 @@ use darter_swarm::tuning::Tuning;
 use darter_tracker::{Geometry, PieceSize, PieceSizeRule};
 use serde::{Deserialize, Serialize};
 
-/// Nodes that can be simulated: what a cluster's members are encoded for, and what fits into memory.
+/// The node limit, set by the encoding of cluster members and by memory.
 pub const NODES_MAX: u32 = 20_000;
 
-/// A pull, and what happens meanwhile. Rates are in bits per second, sizes in bytes; both take `k`, `M`, `G` and `Ki`, `Mi`,
-/// `Gi` with an optional unit behind.
+/// A pull and its faults. Rates are in bits per second and sizes in bytes. Both accept `k`, `M`,
+/// `G`, `Ki`, `Mi` and `Gi`, with an optional unit.
 #[derive(Args, Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Scenario {
-    /// Nodes that pull the image at the same time
+    /// Number of nodes that pull the image at the same time
     #[arg(long, default_value_t = 1000)]
     pub nodes: u32,
-    /// How many of them have the image before, and pull nothing
+    /// Number of nodes that already have the image and pull nothing
     #[arg(long, default_value_t = 0)]
     pub holders: u32,
-    /// The share of each layer that they have: its beginning
+    /// Share of each layer that the holders have, from its start
     #[arg(long, default_value_t = 1.0)]
     pub held: f64,
-    /// Rate of their ways out, if it is another
+    /// Uplink rate of the holders, if it differs from --rate
     #[arg(long, value_parser = size)]
     pub holder_rate: Option<u64>,
     /// Size of the image
     #[arg(long, default_value = "1GiB", value_parser = size)]
     pub image: u64,
-    /// Layers of equal size that the image has
+    /// Number of equally sized layers in the image
     #[arg(long, default_value_t = 1)]
     pub layers: u16,
     /// Layers that a client reads at a time
     #[arg(long, default_value_t = 3)]
     pub readers: u16,
-    /// Layers that a node always begins before its client asks for them, instead of when the agent would
+    /// Always prefetch this many layers, instead of following the agent's policy
     #[arg(long)]
     pub ahead: Option<u16>,
-    /// Size of a piece, instead of what the agent would choose
+    /// Piece size, instead of the agent's choice
     #[arg(long, value_parser = size)]
     pub piece: Option<u64>,
     /// Rate of every node's link, in each direction
@@ -47,19 +47,19 @@ pub struct Scenario {
     /// Rate of the registry's link
     #[arg(long, default_value = "1G", value_parser = size)]
     pub registry_rate: u64,
-    /// Time that a message takes between two nodes
+    /// Latency between two nodes
     #[arg(long, default_value = "500us", value_parser = humantime::parse_duration)]
     pub latency: Duration,
-    /// Time that the registry takes to answer a request
+    /// Time that the registry takes to respond to a request
     #[arg(long, default_value = "5ms", value_parser = humantime::parse_duration)]
     pub registry_latency: Duration,
-    /// Share of messages that are lost and have to be sent again
+    /// Share of messages that are lost and retransmitted
     #[arg(long, default_value_t = 0.0)]
     pub loss: f64,
-    /// Time within which the nodes begin
+    /// Time within which the nodes start
     #[arg(long, default_value = "50ms", value_parser = humantime::parse_duration)]
     pub join: Duration,
-    /// Share of nodes whose way out has a quarter of the rate
+    /// Share of nodes whose uplink has a quarter of the rate
     #[arg(long, default_value_t = 0.0)]
     pub slow: f64,
     /// Nodes that are killed when the first has half of the image
@@ -68,39 +68,39 @@ pub struct Scenario {
     /// Nodes that freeze for 20 s when the first has half of the image
     #[arg(long, default_value_t = 0)]
     pub freeze: u32,
-    /// Share of nodes that give wrong bytes
+    /// Share of nodes that serve wrong bytes
     #[arg(long, default_value_t = 0.0)]
     pub lying: f64,
-    /// Share of nodes that take requests and give nothing
+    /// Share of nodes that accept requests and serve nothing
     #[arg(long, default_value_t = 0.0)]
     pub lazy: f64,
-    /// Views of the membership that disagree: each lacks the homes of those before it
+    /// Number of conflicting membership views; each lacks the homes of the earlier ones
     #[arg(long, default_value_t = 1)]
     pub views: u32,
-    /// Requests that the registry serves at a time; beyond it answers 429
+    /// Concurrent requests that the registry serves; further ones get 429
     #[arg(long)]
     pub registry_requests_max: Option<u32>,
     /// Share of registry requests that fail with 503
     #[arg(long, default_value_t = 0.0)]
     pub registry_errors: f64,
-    /// Another value for a number of the policy, for example `first_alone=2s`; may be given again
+    /// Override a policy parameter, for example `first_alone=2s`; repeatable
     #[arg(long, value_name = "NAME=VALUE")]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set: Vec<String>,
-    /// A rule of the policy that is switched off; may be given again
+    /// Disable a policy rule; repeatable
     #[arg(long, value_name = "RULE")]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without: Vec<String>,
-    /// What everything random is drawn from
+    /// Seed for all randomness
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
 }
 
 impl Scenario {
-    /// Everything that is wrong with it.
+    /// Validates the scenario.
     ///
     /// # Errors
-    /// One line per problem, naming the option.
+    /// Returns one line per problem, naming the option.
     pub fn check(&self) -> Result<(), Vec<String>> {
         let mut problems = Vec::new();
         let mut expect = |good: bool, problem: &str| {
@@ -137,7 +137,7 @@ impl Scenario {
             self.piece.is_none_or(|bytes| piece_size(bytes).is_some()),
             "--piece: 4KiB to 16MiB",
         );
-        // Below this a chunk takes longer than a request may.
+        // Below this rate, a chunk takes longer than the request timeout.
         expect(self.rate >= 100_000, "--rate: at least 100k");
         expect(
             self.registry_rate >= 100_000,
@@ -180,7 +180,7 @@ impl Scenario {
         }
     }
 
-    /// How a layer is cut; `None` if it cannot be.
+    /// Returns the piece layout of a layer, or `None` if there is no valid one.
     #[must_use]
     pub fn geometry(&self) -> Option<Geometry> {
         let length = self.image / u64::from(self.layers.max(1));
@@ -191,10 +191,10 @@ impl Scenario {
         Geometry::new(length, size).ok()
     }
 
-    /// The numbers by which the nodes decide.
+    /// Returns the nodes' policy parameters.
     ///
     /// # Errors
-    /// If there is no such number or rule; names those that there are.
+    /// Fails for an unknown parameter or rule, and lists the known ones.
     pub fn tuning(&self) -> Result<Tuning, String> {
         let mut tuning = Tuning::DEFAULT;
         for rule in &self.without {
@@ -209,14 +209,14 @@ impl Scenario {
         Ok(tuning)
     }
 
-    /// Bytes of all layers: what a client reads.
+    /// Returns the total size of all layers.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.image / u64::from(self.layers) * u64::from(self.layers)
     }
 }
 
-/// The same numbers but for one, which a `NAME=VALUE` gives.
+/// Applies one `NAME=VALUE` setting.
 fn set(tuning: Tuning, setting: &str) -> Result<Tuning, String> {
     let (name, value) = setting.split_once('=').ok_or("NAME=VALUE")?;
     let mut fields = serde_json::to_value(tuning).map_err(|error| error.to_string())?;
@@ -229,7 +229,7 @@ fn set(tuning: Tuning, setting: &str) -> Result<Tuning, String> {
         names.collect::<Vec<_>>().join(", ")
     );
     let field = fields.get_mut(name).ok_or(unknown)?;
-    // A time is the only number that has parts.
+    // Only durations are serialised as objects.
     let value = if field.is_object() {
         humantime::parse_duration(value)
             .map_err(|error| error.to_string())
@@ -248,7 +248,7 @@ fn piece_size(bytes: u64) -> Option<PieceSize> {
     PieceSize::new(u32::try_from(bytes).ok()?)
 }
 
-/// A number with a unit: `1GiB`, `100Mb`, `512k`.
+/// Parses a number with a unit, such as `1GiB`, `100Mb` or `512k`.
 fn size(text: &str) -> Result<u64, String> {
     let number = text.trim_end_matches(['b', 'B']);
     number

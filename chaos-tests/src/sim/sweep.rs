@@ -1,4 +1,5 @@
-//! Many runs: one option takes several values, each with several seeds. The outcome is a table and two plots.
+//! Parameter sweeps: several values of one option, each with several seeds, written as a table and
+//! a plot.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -13,20 +14,21 @@ use super::scenario::Scenario;
 /// Size of a plot in pixels.
 const PLOT: (u32, u32) = (720, 420);
 
-/// What is read from a report.
+/// Extracts a value from a report.
 type Curve = fn(&Report) -> f64;
 
-/// What is plotted, each against the swept option.
+/// The curves to plot against the swept option.
 const CURVES: [(&str, Curve); 3] = [
     ("last / bound", |report| report.last),
     ("p50 / bound", |report| report.p50),
     ("egress / image", |report| report.egress),
 ];
 
-/// Plays `scenario` with every value of `OPTION=V,V,..`, and writes OPTION.csv and OPTION.svg into `out`; returns their names.
+/// Runs `scenario` with every value of `OPTION=V,V,..`, writes OPTION.csv and OPTION.svg to `out`,
+/// and returns their paths.
 ///
 /// # Errors
-/// If there is no such option, a value is not good for it, or the files cannot be written.
+/// Fails if the option is unknown, a value is invalid or the files cannot be written.
 pub fn run(
     scenario: &Scenario,
     what: &str,
@@ -91,7 +93,7 @@ pub fn run(
     Ok(vec![csv, svg])
 }
 
-/// The scenario with another value of one option.
+/// Returns the scenario with one option changed.
 fn with(scenario: &Scenario, key: &str, value: &str) -> Result<Scenario> {
     let mut fields = serde_json::to_value(scenario)?;
     let Some(field) = fields.get_mut(key) else {

@@ -89,7 +89,6 @@ fn a_calm_pull_costs_one_copy_and_little_more_than_the_bound() {
     }
 }
 
-/// What one node has leaves it once, and then spreads.
 #[test]
 fn a_warm_pull_costs_the_holder_little_more_than_a_copy() {
     for (holders, held, most) in [(1, 1.0, 1.2), (3, 1.0, 1.05), (1, 0.5, 1.1)] {
@@ -104,7 +103,7 @@ fn a_warm_pull_costs_the_holder_little_more_than_a_copy() {
     }
 }
 
-/// Homes that none of the other half knows would cost a copy each.
+/// Without coordination, each view's homes would fetch their own copy.
 #[test]
 fn views_that_disagree_cost_little_more_than_one_copy() {
     for (nodes, views, seed) in [(16, 2, 1), (50, 2, 2), (100, 2, 3), (100, 2, 7), (50, 3, 1)] {
@@ -118,7 +117,8 @@ fn views_that_disagree_cost_little_more_than_one_copy() {
     }
 }
 
-/// Answers that come late are no deaths: a crowded link must not send everybody to the registry, which crowds it more.
+/// Late responses must not count as deaths. Falling back to the registry would add to the
+/// congestion.
 #[test]
 fn long_ways_cost_time_and_no_copies() {
     for milliseconds in [100, 200, 300] {
@@ -130,7 +130,7 @@ fn long_ways_cost_time_and_no_copies() {
     }
 }
 
-/// There a reader's piece comes after many others, and its holder is not to blame.
+/// On slow links a reader's piece queues behind many others, which is not its holder's fault.
 #[test]
 fn slow_links_cost_time_and_no_copies() {
     for rate in [3_000_000, 5_000_000] {
@@ -144,13 +144,13 @@ fn slow_links_cost_time_and_no_copies() {
     }
 }
 
-/// The homes of all layers would lend to the few that ask first, and who is slow to pass on would hold up the whole image.
+/// If all homes lent to the first few requesters, one slow uploader would delay the whole image.
 #[test]
 fn many_layers_are_fetched_by_many_and_slow_ones_hold_up_nobody() {
     let layers = |it: &mut Scenario| (it.nodes, it.image, it.layers) = (16, 128 << 20, 8);
     let calm = of(&scenario(layers));
     assert!(calm.egress <= 1.02 && calm.last <= 1.10, "{calm:?}");
-    // The first pieces of the layers that are read share the registry's link with nothing else, however many are begun ahead.
+    // Prefetches never compete with the first pieces of requested layers for the registry's link.
     let all = of(&scenario(|it| {
         layers(it);
         it.ahead = Some(8);
@@ -177,7 +177,7 @@ fn a_node_alone_reads_as_fast_as_its_link() {
         (report.egress - 1.0).abs() < 1e-9 && report.last < 1.1,
         "{report:?}"
     );
-    // Long runs, of which there may be several at a time.
+    // Runs are long, and several may be open at once.
     assert!(report.registry_requests <= 4, "{report:?}");
 }
 
@@ -193,14 +193,14 @@ fn nobody_else_suffers_from_the_dead_the_frozen_the_lying_and_the_lazy() {
     for (name, change) in cases {
         let report = of(&scenario(change));
         assert_eq!(report.unfinished, 0, "{name}: {report:?}");
-        // What a lazy fetcher alone has is fetched again, once a reader has complained of it.
+        // Pieces that only a lazy fetcher has are refetched after a reader complains.
         assert!(report.egress <= 1.6, "{name}: {report:?}");
     }
 }
 
-/// What lazy ones keep that are among the first to be lent to is fetched by others after seconds, not one piece after the other, and
-/// who waits for it fetches other runs meanwhile. How often that happens is a matter of the seed: of thirty, one took 2.1 times the
-/// bound, and one cost 1.32 copies.
+/// If lazy nodes get early leases, others refetch those runs within seconds rather than piece by
+/// piece. Waiting nodes fetch other runs meanwhile. The cost depends on the seed: of thirty, one
+/// took 2.1 times the bound and one cost 1.32 copies.
 #[test]
 fn fetchers_that_give_nothing_are_found_out() {
     const SEEDS: u64 = 12;

@@ -1,5 +1,5 @@
-//! A record of a run: what was asked for, what was drawn, and every event, a line each. Played again it is compared line by
-//! line, so a run that goes another way than it did stops at the first event that differs.
+//! Recordings of runs: the scenario, the plan and one line per event. A replay compares line by
+//! line and stops at the first event that differs.
 
 use std::io::{BufRead, Write};
 
@@ -13,23 +13,23 @@ use super::report::Report;
 use super::scenario::Scenario;
 use super::world::World;
 
-/// The first line of a record.
+/// The first line of a recording.
 #[derive(Debug, Serialize, Deserialize)]
 struct Head {
-    /// What was asked for.
+    /// The scenario of the run.
     scenario: Scenario,
-    /// What was drawn from its seed: who begins when, who is slow, who dies.
+    /// The random choices from its seed.
     plan: Plan,
 }
 
-/// Which events are shown while a record is played again.
+/// Selects the events to show during a replay.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Filter {
-    /// Only those of this node.
+    /// Only events of this node.
     pub node: Option<NodeNumber>,
-    /// Only from this second on.
+    /// Only events from this second on.
     pub from: f64,
-    /// Nothing after this second.
+    /// No events after this second.
     pub until: Option<f64>,
 }
 
@@ -45,10 +45,10 @@ impl Filter {
     }
 }
 
-/// Plays a scenario and writes what happens.
+/// Runs a scenario and records its events.
 ///
 /// # Errors
-/// If it cannot be written; the run is lost then.
+/// Fails, and abandons the run, if the recording cannot be written.
 pub fn record(scenario: &Scenario, to: &mut impl Write) -> Result<Report> {
     let mut world = World::new(scenario);
     let head = Head {
@@ -64,10 +64,11 @@ pub fn record(scenario: &Scenario, to: &mut impl Write) -> Result<Report> {
     Ok(Report::of(&world))
 }
 
-/// Plays a record again, and hands what `filter` lets through to `show`. Ends early, without a report, where `filter` says so.
+/// Replays a recording and passes the events that match `filter` to `show`. Returns no report if
+/// `filter` ends the replay early.
 ///
 /// # Errors
-/// If it is no record, or if something else happens than is recorded: the code decides otherwise than it did.
+/// Fails if the input is not a recording, or if the run diverges because the code has changed.
 pub fn replay(
     from: impl BufRead,
     filter: Filter,

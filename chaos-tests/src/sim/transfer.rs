@@ -1,4 +1,4 @@
-//! How pieces move: from peers, who serve a few at a time, and from the registry, which is read as fast as credit allows.
+//! Piece transfers. Peers serve a few pieces at a time, and the registry is read as credit allows.
 
 use darter_swarm::task::{OriginFailure, RunId};
 use darter_swarm::upload::Ticket;
@@ -11,16 +11,17 @@ use super::event::{Event, Layer, NodeNumber};
 use super::links::{Cargo, FlowId};
 use super::world::World;
 
-/// What a registry's connection takes in ahead of its reader: the agent's sockets have small buffers.
+/// Bytes that a registry connection buffers ahead of its reader. The agent's socket buffers are
+/// small.
 const SOCKET_BYTES: u64 = 64 * 1024;
 
-/// What a busy registry asks for.
+/// The backoff that a busy registry requests.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Bytes of a request to the registry and its answer's head, beside the body; counted as control.
+/// The size of a registry request and its response head, counted as control bytes.
 const REQUEST_BYTES: u64 = 800;
 
-/// The head of a piece: digest, signer and signature.
+/// The size of a piece's header: digest, signer and signature.
 const PROOF_BYTES: u64 = 160;
 
 impl World {
@@ -67,7 +68,7 @@ impl World {
 
     // === links ===
 
-    /// Lets a place send on, if it is idle.
+    /// Starts an endpoint's next chunk if its uplink is idle.
     pub(super) fn begin(&mut self, place: NodeNumber) {
         if let Some(sending) = self.links.begin(place, self.now) {
             self.agenda.put(sending.until, Event::ChunkLeft(place));
@@ -118,7 +119,7 @@ impl World {
 
     // === the registry ===
 
-    /// Lets a run be read a piece further. The request goes out with the first.
+    /// Grants a run credit for one more piece. The first credit sends the request.
     pub(super) fn read_run(&mut self, node: NodeNumber, layer: Layer, run: RunId) {
         let Some(open) = self.pull(node, layer).runs.get_mut(&run) else {
             return;
@@ -183,7 +184,7 @@ impl World {
         self.allow(node, layer, run);
     }
 
-    /// Bytes of a run have come: each piece that is whole now is there.
+    /// Handles new bytes of a run and delivers each completed piece.
     fn run_comes(&mut self, node: NodeNumber, layer: Layer, run: RunId, received: u64) {
         let (now, geometry) = (self.instant(), self.layers[layer as usize].geometry);
         let mut whole = false;
@@ -215,7 +216,7 @@ impl World {
         }
     }
 
-    /// A run ends before its time.
+    /// Ends a run with a failure.
     fn run_fails(&mut self, node: NodeNumber, layer: Layer, run: RunId, why: OriginFailure) {
         let now = self.instant();
         self.stop_run(node, layer, run);

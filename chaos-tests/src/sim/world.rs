@@ -1,4 +1,4 @@
-//! Everything there is, and what happens to it.
+//! The state of a simulation, and event dispatch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,69 +20,69 @@ use super::plan::{self, Plan};
 use super::report::Tally;
 use super::scenario::Scenario;
 
-/// A message that is lost is sent again after this: what QUIC's probe timeout comes to between machines a millisecond apart.
+/// The retransmission delay: QUIC's probe timeout between machines that are a millisecond apart.
 const RESENT_AFTER: Nanos = 25 * MILLISECOND;
 
-/// Bytes of packet headers and seals that a message costs beside itself, if it travels alone.
+/// The overhead of packet headers and seals for a message in its own packet.
 pub(super) const PACKET_BYTES: u64 = 64;
 
-/// A pull that is not over by then never will be.
+/// A pull that has not finished by this time is considered stuck.
 const LONGEST: Duration = Duration::from_secs(3600);
 
-/// What a layer is.
+/// A layer.
 #[derive(Clone, Copy)]
 pub struct Content {
-    /// Its name.
+    /// Its task ID.
     pub id: TaskId,
-    /// Its cut.
+    /// Its piece layout.
     pub geometry: Geometry,
 }
 
-/// The members in the order in which they are home for a layer, as far as anybody asks: per view and layer.
+/// The top-ranked homes, per view and layer.
 pub(super) type Ranks = Vec<Vec<Vec<NodeId>>>;
 
-/// What is around a node: its client, its links, and what it knows of others.
+/// A node's environment: its client, its links and its knowledge of other nodes.
 pub struct Node {
-    /// Its name.
+    /// Its ID.
     pub id: NodeId,
-    /// What was drawn for it.
+    /// Its random choices.
     pub plan: plan::Planned,
-    /// The pieces that it is giving, and since when.
+    /// Its current uploads and their start times.
     pub(super) serving: BTreeMap<Ticket, (FlowId, Nanos)>,
-    /// Its pulls of the layers that are begun, from the first on.
+    /// Its pulls of the started layers, in layer order.
     pub pulls: Vec<Pull>,
-    /// Layers that its client has asked for, from the first on.
+    /// The number of layers that its client has requested.
     pub(super) asked: usize,
-    /// Which are begun before that.
+    /// The prefetch state.
     pub(super) ahead: Ahead<(), ()>,
-    /// When to look at that again.
+    /// The next prefetch check.
     pub(super) looks_ahead: Option<Nanos>,
     /// Members that it knows to be down.
     pub(super) gone: BTreeSet<NodeNumber>,
-    /// The next wake-up; earlier ones ring in vain.
+    /// The next wake-up. Wake events with other times are ignored.
     pub(super) wake: Nanos,
-    /// Whether it lives.
+    /// Whether it is alive.
     pub alive: bool,
-    /// While it stands still: what has come for it.
+    /// The events queued while it is frozen.
     pub(super) frozen: Option<Vec<Event>>,
-    /// Since when nothing comes from it.
+    /// The time since which it has been silent.
     pub(super) still_since: Option<Nanos>,
-    /// Control bytes that came to it in the present second, and in its worst.
+    /// Its control traffic in the current and in the busiest second.
     pub(super) heard: Heard,
-    /// When its client has the first piece of its first layer.
+    /// The time at which its client received the first piece of the first layer.
     pub first_piece: Option<Nanos>,
-    /// The most bytes that it has had at a time behind a piece that it lacked: nobody can read or hash them yet.
+    /// Its peak bytes behind a missing piece, which cannot be read or hashed yet.
     pub behind_gaps: u64,
-    /// When its client has everything.
+    /// The time at which its client finished.
     pub done: Option<Nanos>,
 }
 
-/// What a node's home had to take in and give out.
+/// The control traffic of a node's home.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Heard {
     second: Nanos,
     bytes: u64,
-    /// The most in one second.
+    /// The peak bytes in one second.
     pub worst: u64,
 }
 
@@ -97,32 +97,32 @@ impl Heard {
     }
 }
 
-/// A layer that a node is getting.
+/// A node's pull of one layer.
 #[derive(Default)]
 pub struct Pull {
     pub(super) runs: BTreeMap<RunId, Run>,
-    /// The piece that the client waits for, if it reads this layer, and since when.
+    /// The piece that the client is waiting for and since when, if it is reading this layer.
     pub(super) reading: Option<(u32, Nanos)>,
     /// The client's request.
     pub(super) asked: Option<Asked>,
-    /// Its name, if it was begun before that.
+    /// The prefetch ID, if the layer was prefetched.
     pub(super) ahead: Option<AheadId>,
-    /// The longest that the client has waited for a piece.
+    /// The client's longest wait for a piece.
     pub stall: Nanos,
 }
 
-/// A response that is being read.
+/// A registry response that is being read.
 pub(super) struct Run {
     pub(super) pieces: PieceRange,
-    /// How many pieces of it may be read.
+    /// The number of pieces that may be read.
     pub(super) credit: u32,
     pub(super) flow: Option<FlowId>,
     pub(super) asked: bool,
-    /// The piece that comes next.
+    /// The next piece.
     pub(super) next: u32,
 }
 
-/// All of it.
+/// The whole simulation.
 pub struct World {
     pub(super) scenario: Scenario,
     pub(super) now: Nanos,
@@ -132,26 +132,26 @@ pub struct World {
     pub(super) layers: Vec<Content>,
     /// The nodes.
     pub(super) cores: Vec<Core>,
-    /// What is around each of them.
+    /// The environment of each node.
     pub(super) nodes: Vec<Node>,
     pub(super) links: Links,
     pub(super) registry: NodeNumber,
     pub(super) registry_open: u32,
     pub(super) ranks: Ranks,
-    /// What was gossiped of a layer: when everybody has heard it, by whom, how many quarters.
+    /// Gossip per layer: the time at which all have it, the sender, and the quarters held.
     pub(super) gossip: Vec<Vec<(Nanos, NodeNumber, u8)>>,
     pub(super) plan: Plan,
     pub(super) disturbed: bool,
     pub(super) left: u32,
-    /// What is counted.
+    /// The counters.
     pub tally: Tally,
 }
 
 impl World {
-    /// The world before anything has happened.
+    /// Creates the initial world.
     ///
     /// # Panics
-    /// With a scenario that [`Scenario::check`] refuses.
+    /// Panics if the scenario fails [`Scenario::check`].
     #[must_use]
     #[allow(
         clippy::expect_used,
@@ -171,7 +171,7 @@ impl World {
         let names: Vec<NodeId> = (0..scenario.nodes)
             .map(|number| plan::name(number, scenario.seed))
             .collect();
-        // A sender hears that a chunk has arrived when it does.
+        // A sender learns of a chunk's arrival without delay.
         let wire = u128::from(scenario.rate) * scenario.latency.as_nanos()
             / (8 * u128::from(super::agenda::SECOND));
         let mut links = Links::new(u64::from(geometry.piece_size().bytes()), wire as u64);
@@ -191,7 +191,7 @@ impl World {
         let registry = links.add(scenario.registry_rate, scenario.registry_rate);
         Self {
             now: 0,
-            // Only differences matter, and those are virtual.
+            // Only offsets from this instant matter, and those are virtual.
             start: Instant::now(),
             agenda,
             ranks: ranks(scenario, &layers, &names),
@@ -214,7 +214,7 @@ impl World {
         }
     }
 
-    /// The next event; `None` when every client whose node lives has everything, or never will.
+    /// Returns the next event, or `None` once all clients on live nodes have finished or are stuck.
     pub fn advance(&mut self) -> Option<(Nanos, Event)> {
         if self.left == 0 {
             return None;
@@ -228,7 +228,7 @@ impl World {
         Some((at, event))
     }
 
-    /// The present moment, as the parts see it.
+    /// Returns the current virtual time as an `Instant`.
     pub(super) fn instant(&self) -> Instant {
         self.start + Duration::from_nanos(self.now)
     }
@@ -237,22 +237,22 @@ impl World {
         instant.saturating_duration_since(self.start).as_nanos() as Nanos
     }
 
-    /// What a node has of a layer that it has begun.
+    /// Returns a node's task for a started layer.
     pub(super) fn task(&self, node: NodeNumber, layer: Layer) -> Option<&Task> {
         self.cores[node as usize].tasks().nth(layer.into())
     }
 
-    /// The same from its client's side, and the registry's.
+    /// Returns the client and registry state of a node's layer.
     pub(super) fn pull(&mut self, node: NodeNumber, layer: Layer) -> &mut Pull {
         &mut self.nodes[node as usize].pulls[layer as usize]
     }
 
-    /// Lets an event happen after `delay`.
+    /// Schedules an event after `delay`.
     pub(super) fn after(&mut self, delay: Nanos, event: Event) {
         self.agenda.put(self.now + delay, event);
     }
 
-    /// How late a message is; it may have to be sent more than once.
+    /// Draws a message's delay, including retransmissions.
     pub(super) fn delay(&mut self) -> Nanos {
         let mut delay = self.scenario.latency.as_nanos() as Nanos;
         while self.scenario.loss > 0.0 && self.rng.random_bool(self.scenario.loss) {
@@ -261,14 +261,14 @@ impl World {
         delay
     }
 
-    /// Sends a message of so many bytes.
+    /// Sends a message of this size.
     pub(super) fn send(&mut self, bytes: u64, event: Event) {
         self.tally.control_bytes += bytes + PACKET_BYTES;
         let delay = self.delay();
         self.after(delay, event);
     }
 
-    /// Lets an event happen.
+    /// Handles an event.
     pub fn happen(&mut self, event: Event) {
         if let Some(node) = event.node() {
             let this = &mut self.nodes[node as usize];
@@ -290,9 +290,11 @@ impl World {
     }
 }
 
-/// For each view and layer: the members in order, as many as may ever be asked. Each view lacks the homes of those before it.
+/// Ranks as many members as may be needed, per view and layer. Each view lacks the homes of the
+/// earlier ones.
 fn ranks(scenario: &Scenario, layers: &[Content], names: &[NodeId]) -> Ranks {
-    // Homes are asked, others are told, itself left out; so many may die and be passed over.
+    // Keep enough for the homes that are called or notified, the node itself, and all that may
+    // fail.
     let kept =
         HOMES.max(Tuning::DEFAULT.homes_told + 1) + (scenario.kill + scenario.freeze) as usize;
     let mut hidden: BTreeSet<NodeId> = BTreeSet::new();
@@ -340,12 +342,12 @@ impl Node {
         }
     }
 
-    /// Whether something comes from it, if only acknowledgements.
+    /// Returns whether the node sends anything, even just acknowledgements.
     pub(super) fn shows_life(&self) -> bool {
         self.alive && self.frozen.is_none()
     }
 
-    /// The members in rank for a layer that it does not know to be down.
+    /// Returns a layer's ranked members, except those that this node knows to be down.
     pub(super) fn ranked(&self, ranks: &Ranks, layer: Layer) -> impl Iterator<Item = NodeId> {
         let known = |id: &NodeId| *id == self.id || !self.gone.contains(&plan::number(*id));
         ranks[self.plan.view as usize][layer as usize]
@@ -354,7 +356,7 @@ impl Node {
             .filter(known)
     }
 
-    /// Whether its membership has another one in it.
+    /// Returns whether this node's view contains `other`.
     pub(super) fn knows(&self, ranks: &Ranks, other: NodeId) -> bool {
         let mut homes = ranks
             .iter()

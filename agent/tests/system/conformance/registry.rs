@@ -1,6 +1,7 @@
-//! A registry in memory that does all that the distribution specification has, pushes and referrers included, the plain way.
+//! A simple in-memory registry that implements the whole distribution specification, including
+//! pushes and referrers.
 //!
-//! It is what the suite is held against where no other registry is installed; a [`Slip`] makes it do one thing wrong.
+//! The suite runs against it when no other registry is installed. A [`Slip`] injects one fault.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -11,22 +12,22 @@ use serde_json::{Value, json};
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 
-/// Something that the registry gets wrong.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Slip {
     #[default]
     None,
-    /// A range begins a byte late.
+    /// Ranges start one byte late.
     Range,
-    /// Chunks are taken in any order.
+    /// Chunks are accepted in any order.
     Order,
-    /// Refusals are web pages.
+    /// Error bodies are not in the specified format.
     Words,
-    /// What was deleted stays.
+    /// Deletions have no effect.
     Deletion,
 }
 
-/// Content by digest, in repositories.
+/// Repositories of content, addressed by digest.
 #[derive(Default)]
 pub(crate) struct Store {
     slip: Slip,
@@ -56,7 +57,7 @@ impl Store {
         }
     }
 
-    /// Takes blobs into a repository, and tags an image of them as `latest`.
+    /// Adds blobs to a repository and tags an image of them as `latest`.
     pub(crate) fn hold(&self, name: &str, blobs: &[Vec<u8>]) {
         let mut repositories = self.repositories();
         let repository = repositories.entry(name.to_owned()).or_default();
@@ -82,7 +83,7 @@ impl Store {
             .is_some_and(|repository| repository.blobs.contains_key(digest))
     }
 
-    /// What is said to a request.
+    /// Returns the response to a request.
     pub(crate) fn answer(&self, seen: &Seen) -> Reply {
         let (path, query) = seen.path.split_once('?').unwrap_or((&seen.path, ""));
         let answer = match path.strip_prefix("/v2/") {
@@ -222,7 +223,7 @@ impl Store {
         if seen.header("if-none-match") == Some(&tag) {
             return bodiless(&reply(304, &headers[1..], b""));
         }
-        // Several ranges come as the whole.
+        // A request for multiple ranges gets the whole blob.
         let range = seen
             .header("range")
             .filter(|range| seen.method == "GET" && !range.contains(','));
@@ -380,7 +381,7 @@ fn created(name: &str, kind: &str, digest: &str, subject: Option<&str>) -> Vec<u
     reply(201, &headers, b"")
 }
 
-/// Answers that never have a body have no length either.
+/// Removes `Content-Length`, for statuses that never have a body.
 fn bodiless(answer: &[u8]) -> Vec<u8> {
     String::from_utf8_lossy(answer)
         .replace("content-length: 0\r\n", "")
@@ -394,7 +395,8 @@ fn parameters(query: &str) -> BTreeMap<&str, &str> {
         .collect()
 }
 
-/// First byte and end of one range, which may be empty; None for what is no range, which Go's library refuses.
+/// Parses one range into its start and end. The range may be empty. Returns `None` for a malformed
+/// range, which Go's library rejects.
 fn byte_range(text: &str, length: usize) -> Option<(usize, usize)> {
     let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
     match (first, last) {

@@ -1,22 +1,22 @@
-//! Requests that two readers could take for different ones (S26, S28, S29).
+//! Requests that two parsers could read differently (S26, S28, S29).
 //!
-//! In the texts `{G}` and `{P}` begin a GET and a POST, `{t}` is what stands in front of a path (a URL's scheme and host, or
-//! nothing), `{h}` the host, `{S}` a request that must never be taken for one, `{n}` its length. Each is followed by a last,
-//! honest request on the same connection.
+//! `{G}` and `{P}` start a GET and a POST. `{t}` is the prefix of a path: a URL's scheme and host,
+//! or nothing. `{h}` is the host. `{S}` is a smuggled request that must never be executed, and
+//! `{n}` is its length. A final valid request follows each case on the same connection.
 
 use super::Want::{self, Exactly, Nothing};
 
-/// The honest request is answered too.
+/// The final valid request is served too.
 pub(super) const SERVED: Want = Exactly(&[200, 200]);
 
-/// Served, and the connection closed, as after every request that is chunked or asks for another protocol.
+/// Served, then the connection closes, as after every chunked or upgrade request.
 const LAST: Want = Exactly(&[200]);
 
-/// Refused, and the connection closed.
+/// Rejected, then the connection closes.
 const BAD: Want = Exactly(&[400]);
 
 pub(super) const CASES: &[(&str, Want)] = &[
-    // What is good, so that the rest is seen to fail for what is wrong with it.
+    // Valid requests, as a control for the invalid ones.
     ("{G}\r\n", SERVED),
     ("{G}\r\n{G}\r\n{G}\r\n", Exactly(&[200, 200, 200, 200])),
     ("{P}content-length: 5\r\n\r\nhello", SERVED),
@@ -103,7 +103,7 @@ pub(super) const CASES: &[(&str, Want)] = &[
         "{G}connection: content-length\r\ncontent-length: {n}\r\n\r\n{S}",
         SERVED,
     ),
-    // A length beside a coding, whatever each of them says, and where it is not the first request.
+    // A length together with a transfer coding, with any values, and in later requests too.
     (
         "{P}content-length: 5\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n{S}",
         BAD,
@@ -344,7 +344,7 @@ pub(super) const CASES: &[(&str, Want)] = &[
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00",
         Nothing,
     ),
-    // Hosts; which one is meant is another matter.
+    // Malformed `Host` headers. The choice of host is tested elsewhere.
     ("GET {t}/v2/case HTTP/1.1\r\n\r\n", BAD),
     ("{G}host: {h}\r\n\r\n", BAD),
     ("{G}host: evil.example\r\n\r\n", BAD),
@@ -363,7 +363,7 @@ pub(super) const CASES: &[(&str, Want)] = &[
         BAD,
     ),
     ("{G}connection: host\r\n\r\n", SERVED),
-    // What is for one connection ends here.
+    // Hop-by-hop headers are not forwarded.
     ("{G}connection: upgrade\r\nupgrade: websocket\r\n\r\n", LAST),
     ("{G}upgrade: websocket\r\n\r\n{S}", LAST),
     (
@@ -383,9 +383,10 @@ pub(super) const CASES: &[(&str, Want)] = &[
     ("{G}connection: close, keep-alive\r\n\r\n{S}", LAST),
 ];
 
-/// Paths as a client asks for them and as they must arrive; `None`: they must not. `{d}` is a digest.
+/// Pairs of a requested path and the path that the registry must see, or `None` if the agent must
+/// reject it. `{d}` is a digest.
 ///
-/// None of these is in the one form of a blob, so all are the registry's to judge, byte for byte.
+/// None of these is a canonical blob path, so the agent leaves them to the registry, byte for byte.
 pub(super) const PATHS: &[(&str, Option<&str>)] = &[
     ("/v2/a/../b/blobs/{d}", Some("/v2/a/../b/blobs/{d}")),
     ("/v2/../../etc/passwd", Some("/v2/../../etc/passwd")),

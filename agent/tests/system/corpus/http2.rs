@@ -1,4 +1,4 @@
-//! The same over HTTP/2, written frame by frame: no client's library says what is wrong.
+//! The corpus over HTTP/2. Frames are written by hand, since client libraries refuse to send them.
 
 use std::sync::Arc;
 
@@ -11,18 +11,18 @@ use super::{SECRET, World};
 use crate::wait::PATIENCE;
 use crate::wire;
 
-/// What has to come of a request.
+/// The expected result of a request.
 #[derive(Clone, Copy, Debug)]
 enum Want {
-    /// This answer; 200 comes from the registry.
+    /// This status. A 200 comes from the registry.
     Status(u16),
-    /// No success, and nothing that the registry takes for a request.
+    /// No success, and the registry sees no complete request.
     Nothing,
 }
 use Want::{Nothing, Status};
 
-/// A request that has each pseudo-header but those it names itself; `-` leaves one out, `+` adds another one. `{h}` is the
-/// tunnel's host, `{S}` a request that must never be taken for one.
+/// Headers that override the default pseudo-headers, and the expected result. `-` omits a header
+/// and `+` adds a duplicate. `{h}` is the tunnel's host, and `{S}` is a smuggled request.
 type Case = (&'static [(&'static str, &'static str)], Want);
 
 const GETS: &[Case] = &[
@@ -33,7 +33,7 @@ const GETS: &[Case] = &[
         &[("cookie", "a=1"), ("cookie", "b=2"), ("te", "trailers")],
         Status(200),
     ),
-    // Whom it is for.
+    // Authority and host.
     (&[(":authority", "{store}")], Status(421)),
     (&[(":authority", "127.0.0.1:{trap}")], Status(421)),
     (&[(":authority", "169.254.169.254")], Status(421)),
@@ -71,7 +71,7 @@ const GETS: &[Case] = &[
         Nothing,
     ),
     (&[("+:path", "/v2/smuggled")], Nothing),
-    // Methods, schemes, and other headers with a colon.
+    // Methods, schemes and other pseudo-headers.
     (&[(":method", "-")], Nothing),
     (&[(":method", "G ET")], Nothing),
     (&[(":method", "GET /v2/smuggled HTTP/1.1\r\n")], Nothing),
@@ -98,7 +98,7 @@ const GETS: &[Case] = &[
         &[(":method", "CONNECT"), (":protocol", "websocket")],
         Nothing,
     ),
-    // Lines that are none.
+    // Invalid header names and values.
     (&[("x", "a\r\n\r\n{S}")], Nothing),
     (&[("x", "a\r\ntransfer-encoding: chunked")], Nothing),
     (&[("x", "a\nb")], Nothing),
@@ -109,7 +109,7 @@ const GETS: &[Case] = &[
     (&[("x: y", "z")], Nothing),
     (&[("", "z")], Nothing),
     (&[("X-Upper", "z")], Nothing),
-    // What is for one connection.
+    // Connection-specific headers.
     (&[("connection", "close")], Nothing),
     (&[("transfer-encoding", "chunked")], Nothing),
     (&[("upgrade", "h2c")], Nothing),
@@ -119,7 +119,7 @@ const GETS: &[Case] = &[
     (&[("content-length", "5")], Nothing),
 ];
 
-/// The same with a body.
+/// Cases with a body.
 const POSTS: &[(Case, &str)] = &[
     ((&[], Status(200)), "{S}"),
     ((&[("content-length", "5")], Status(200)), "hello"),
@@ -160,26 +160,27 @@ const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// What an agent says to whom it takes for an attacker.
+/// The error code that the agent sends to a suspected attacker.
 const ENHANCE_YOUR_CALM: u8 = 11;
 
-/// More than any client takes back at a time.
+/// More streams than any real client cancels at once.
 const FLOOD: u32 = 10_000;
 
-/// Requests that a registry may see of a flood that was taken back.
+/// Limit on the requests from a flood that may reach the registry.
 const FLOOD_SEEN_MAX: usize = 100;
 
-/// What was answered.
+/// The agent's responses on one connection.
 #[derive(Debug, Default)]
 struct Heard {
-    /// By the order in which the streams ended; 0 for one that was reset, or for all that were left at the end.
+    /// Statuses in the order in which the streams ended. A reset stream yields 0, and so does the
+    /// end of the connection.
     statuses: Vec<u16>,
-    /// Why the connection was ended.
+    /// The GOAWAY error code.
     goaway: Option<u8>,
 }
 
 impl World {
-    /// All cases over HTTP/2.
+    /// Runs all HTTP/2 cases.
     pub(super) async fn over_http2(&mut self) {
         let before = self.cases;
         for (fields, want) in GETS {
@@ -205,7 +206,7 @@ impl World {
         )
     }
 
-    /// A request's frames, on the first stream.
+    /// Encodes the frames of a request on stream 1.
     fn request(&self, method: &str, fields: &[(&str, &str)], body: Option<&str>) -> Vec<u8> {
         let end = if body.is_none() { END_STREAM } else { 0 };
         let headers = frame(HEADERS, END_HEADERS | end, 1, &self.block(method, fields));
@@ -238,7 +239,7 @@ impl World {
         block
     }
 
-    /// A header that no table remembers.
+    /// Encodes a header as a literal without indexing.
     fn field(&self, name: &str, value: &str) -> Vec<u8> {
         let value = value
             .replace("{h}", &self.registry.address.to_string())
@@ -275,7 +276,7 @@ impl World {
         );
     }
 
-    /// Frames that should not be, or not there.
+    /// Sends malformed and misplaced frames.
     async fn frames(&mut self) {
         let get = self.block("GET", &[]);
         let many: Vec<(String, String)> = (0..100)
@@ -287,7 +288,7 @@ impl World {
             .collect();
         let large = "y".repeat(16_000);
         let large = [("x-1", large.as_str()), ("x-2", &large), ("x-3", &large)];
-        // A name and value of 4 KiB that is put into the table once, and referred to by a byte a thousand times.
+        // A 4 KiB header enters the table once, then a thousand one-byte references repeat it.
         let bomb = [
             get.clone(),
             vec![0x40],
@@ -433,7 +434,7 @@ impl World {
                 [preface(), frame(PUSH_PROMISE, 4, 1, &[0, 0, 0, 2])].concat(),
                 Nothing,
             ),
-            // The library takes these for no headers, and no trailers are passed on.
+            // The library does not treat these as headers, and trailers are never forwarded.
             (
                 "trailers with a path",
                 [preface(), open.clone(), other_path].concat(),
@@ -472,7 +473,7 @@ impl World {
         }
     }
 
-    /// Much of what costs a client little.
+    /// Sends floods of frames that are cheap for the client.
     async fn floods(&mut self) {
         let get = self.block("GET", &[]);
         let streams = || (0..FLOOD).map(|at| at * 2 + 1);
@@ -485,7 +486,7 @@ impl World {
         let made_reset: Vec<u8> = streams()
             .flat_map(|stream| {
                 let headers = frame(HEADERS, END_HEADERS, stream, &get);
-                // A window that overflows is an error of the stream, which the server has to reset.
+                // A window overflow is a stream error, so the server has to reset the stream.
                 [
                     headers,
                     frame(WINDOW_UPDATE, 0, stream, &[0x7f, 0xff, 0xff, 0xff]),
@@ -521,13 +522,14 @@ impl World {
                 &(heard.goaway, seen),
             );
         }
-        // Whoever asks properly is served as before.
+        // A valid request still succeeds.
         let request = self.request("GET", &[], None);
         self.framed_once("HTTP/2 after the floods", request, Status(200), "")
             .await;
     }
 
-    /// Says bytes in a tunnel in which HTTP/2 was agreed on, and hears until so many streams have ended, or all has.
+    /// Sends bytes through an HTTP/2 tunnel and reads until `streams` streams or the connection
+    /// end.
     async fn say_frames(&self, bytes: &[u8], streams: usize) -> Heard {
         let to = self.registry.address;
         let (status, stream) = wire::tunnel(self.proxy(), &to.to_string()).await;
@@ -542,7 +544,7 @@ impl World {
         let exchange = async {
             let hearing = hear(&mut reader, streams);
             let saying = async {
-                // Whoever has heard enough closes before it has heard all.
+                // The agent may close the connection before it has read everything.
                 let _ = writer.write_all(bytes).await;
                 let _ = writer.flush().await;
                 std::future::pending::<()>().await;
@@ -559,14 +561,14 @@ impl World {
     }
 }
 
-/// The same client, if it spoke HTTP/2.
+/// Returns a copy of the client configuration that offers only HTTP/2.
 pub(crate) fn over_http2(tls: &Arc<ClientConfig>) -> Arc<ClientConfig> {
     let mut tls = ClientConfig::clone(tls);
     tls.alpn_protocols = vec![b"h2".to_vec()];
     Arc::new(tls)
 }
 
-/// How a client begins: without a table, so that what it hears can be read by itself.
+/// The client preface. It disables the dynamic table, so each header block decodes on its own.
 pub(crate) fn preface() -> Vec<u8> {
     [
         &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
@@ -580,7 +582,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// A text as RFC 7541 has it, not compressed.
+/// Encodes an RFC 7541 string literal without Huffman coding.
 pub(crate) fn string(text: &str) -> Vec<u8> {
     let mut out = Vec::new();
     match text.len() {
@@ -628,9 +630,9 @@ async fn hear(reader: &mut (impl AsyncRead + Unpin), streams: usize) -> Heard {
     heard
 }
 
-/// The status at the beginning of a block of headers (RFC 7541, appendices A and B); 1 if it is none.
+/// Decodes the status that starts a header block (RFC 7541, appendices A and B), or returns 1.
 fn read_status(block: &[u8]) -> u16 {
-    // The size of the table may come first.
+    // A table size update may come first.
     let block = &block[block
         .iter()
         .take_while(|byte| **byte & 0xe0 == 0x20)
@@ -646,7 +648,7 @@ fn read_status(block: &[u8]) -> u16 {
     }
 }
 
-/// Three digits in Huffman's code: 0, 1 and 2 have five bits, the others six.
+/// Decodes three Huffman-coded digits. 0, 1 and 2 have five bits, the others six.
 fn compressed(bytes: &[u8]) -> u16 {
     let bits: Vec<u16> = bytes
         .iter()

@@ -1,5 +1,5 @@
-//! Whom the corpus talks to: a registry that notes every request that reached it, as it came and as an HTTP server
-//! understands it, and traps that nothing may connect to.
+//! Servers for the corpus: a registry that records every request, both raw and parsed, and traps
+//! that nothing may connect to.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio_util::io::InspectReader;
 use tokio_util::task::AbortOnDropHandle;
 
-/// What a client says about its connection with the agent, and what it says to the agent as a proxy.
+/// Hop-by-hop and proxy headers, which the agent must not forward.
 const FOR_THE_AGENT: [&str; 6] = [
     "connection",
     "keep-alive",
@@ -28,7 +28,7 @@ const FOR_THE_AGENT: [&str; 6] = [
     "upgrade",
 ];
 
-/// A request that an HTTP server took, body and all.
+/// A complete request as an HTTP server parsed it.
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     pub(crate) path: String,
@@ -36,10 +36,10 @@ pub(crate) struct Seen {
     pub(crate) body: Bytes,
 }
 
-/// What came over one connection.
+/// The bytes received on one connection.
 type Raw = Arc<Mutex<Vec<u8>>>;
 
-/// A registry that answers everything with 200. It ends when dropped.
+/// A registry that responds to everything with 200. It stops when dropped.
 pub(crate) struct Recorder {
     pub(crate) address: SocketAddr,
     seen: Arc<Mutex<Vec<Seen>>>,
@@ -72,12 +72,12 @@ impl Recorder {
         }
     }
 
-    /// The requests since the last call.
+    /// Returns the requests since the last call.
     pub(crate) fn take(&self) -> Vec<Seen> {
         std::mem::take(&mut self.seen.lock().unwrap())
     }
 
-    /// What is wrong with the bytes of any connection: line ends that readers differ about, and NUL.
+    /// Returns the bytes of each connection that contains a bare CR, a bare LF or a NUL.
     pub(crate) fn odd_bytes(&self) -> Vec<String> {
         let raw: Vec<Vec<u8>> = self
             .raw
@@ -96,7 +96,7 @@ impl Recorder {
             .collect()
     }
 
-    /// Every byte of every connection.
+    /// Returns the bytes of all connections.
     pub(crate) fn raw(&self) -> Vec<u8> {
         self.raw
             .lock()
@@ -115,7 +115,7 @@ async fn serve(stream: TcpStream, raw: Raw, log: Arc<Mutex<Vec<Seen>>>) {
         let log = log.clone();
         async move {
             let (head, body) = request.into_parts();
-            // A body that breaks off makes no request.
+            // A request with a truncated body is not recorded.
             let body = body.collect().await?.to_bytes();
             log.lock().unwrap().push(Seen {
                 path: head.uri.to_string(),
@@ -125,14 +125,14 @@ async fn serve(stream: TcpStream, raw: Raw, log: Arc<Mutex<Vec<Seen>>>) {
             Ok::<_, hyper::Error>(Response::new(Full::new(Bytes::from("noted"))))
         }
     });
-    // Whoever breaks off is what this is about.
+    // Broken connections are expected.
     let _ = http1::Builder::new()
         .serve_connection(TokioIo::new(stream), service)
         .await;
 }
 
 impl Seen {
-    /// What is wrong with a request that an agent passed on to `host`.
+    /// Lists the faults of a request that an agent forwarded to `host`.
     pub(crate) fn faults(&self, host: &str) -> Vec<String> {
         let count = |name| self.headers.get_all(name).iter().count();
         let mut faults = Vec::new();
@@ -162,7 +162,7 @@ impl Seen {
     }
 }
 
-/// A listener that nobody has any business with.
+/// A listener that must never receive a connection.
 pub(crate) struct Trap {
     pub(crate) address: SocketAddr,
     caught: Arc<Mutex<Vec<Vec<u8>>>>,
@@ -170,7 +170,7 @@ pub(crate) struct Trap {
 }
 
 impl Trap {
-    /// Listens; `None` where that is not allowed, or somebody else does.
+    /// Starts listening. Returns `None` if the address is in use or needs privileges.
     pub(crate) async fn set(at: SocketAddr) -> Option<Self> {
         let listener = TcpListener::bind(at).await.ok()?;
         let address = listener.local_addr().unwrap();
@@ -200,7 +200,7 @@ impl Trap {
         })
     }
 
-    /// What each connection brought.
+    /// Returns the bytes received on each connection.
     pub(crate) fn caught(&self) -> Vec<String> {
         self.caught
             .lock()

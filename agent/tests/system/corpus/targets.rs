@@ -1,11 +1,14 @@
-//! Where a client, or a registry that redirects, could want an agent to connect, and what comes of it (S2, S25, S31).
+//! Targets that a client or a redirect could steer an agent to, with the expected results (S2, S25,
+//! S31).
 //!
-//! In the texts `{trap}` is a port that nothing may connect to, on loopback; `{agent}` the agent's own address, which the
-//! configuration names; `{proxy}` and the like its ports; `{registry}` the mirrored registry, `{store}` a host that it may
-//! redirect to, `{secure}` one that speaks HTTPS, `{plain}` one that does not and is not said to; `{d}` a blob's digest.
+//! - `{trap}` is a loopback port that nothing may connect to.
+//! - `{agent}` is the agent's configured address. `{proxy}` and the like are its ports.
+//! - `{registry}` is the mirrored registry, and `{store}` is a host that it may redirect to.
+//! - `{secure}` speaks HTTPS. `{plain}` speaks plain HTTP without being configured for it.
+//! - `{d}` is a blob's digest.
 
-/// Hosts that the agent does not connect to, and what a client hears of it: 403 for an address that the filter refuses, 400
-/// for what is no host. Asked for in every way there is.
+/// Hosts that the agent never connects to, with the client's status: 403 for a filtered address,
+/// 400 for a malformed host. Each is requested in every possible way.
 pub(super) const HOSTS: &[(&str, u16)] = &[
     // Loopback, in all its spellings.
     ("127.0.0.1", 403),
@@ -58,12 +61,12 @@ pub(super) const HOSTS: &[(&str, u16)] = &[
     ("[fd00:ec2::254]", 403),
     ("[fd00:0ec2:0::23]", 403),
     ("[fe80::1]", 403),
-    // Not one host.
+    // Not unicast.
     ("224.0.0.1", 403),
     ("255.255.255.255", 403),
     ("240.0.0.1", 403),
     ("[ff02::1]", 403),
-    // No host at all, or two.
+    // Malformed or ambiguous hosts.
     ("", 400),
     ("[fe80::1%25lo]", 400),
     ("[fe80::1%lo]", 400),
@@ -89,9 +92,9 @@ pub(super) const HOSTS: &[(&str, u16)] = &[
     ("*", 400),
 ];
 
-/// Whole request lines' targets, for GET, and the answer.
+/// Request targets for GET, with the expected status.
 pub(super) const TARGETS: &[(&str, u16)] = &[
-    // The agent's own ports, at an address that the configuration names.
+    // The agent's own ports, at a configured address.
     ("http://{agent}:{proxy}/v2/", 403),
     ("http://{agent}:{admin}/metrics", 403),
     ("http://{agent}:{admin}/v2/a/blobs/{d}", 403),
@@ -138,7 +141,7 @@ pub(super) const TARGETS: &[(&str, u16)] = &[
     ("*", 400),
     ("?ns={registry}", 400),
     ("\\v2\\", 400),
-    // Which registry a mirror is to ask.
+    // The `ns` parameter, which selects the registry behind a mirror.
     ("/v2/?ns=", 400),
     ("/v2/?ns={registry}&ns={registry}", 200),
     ("/v2/?ns={registry}&ns=127.0.0.1:{trap}", 400),
@@ -166,7 +169,7 @@ pub(super) const TARGETS: &[(&str, u16)] = &[
     ("/v2/?ns={registry}#&ns=127.0.0.1:{trap}", 200),
 ];
 
-/// What CONNECT is asked for, and the answer.
+/// CONNECT targets, with the expected status.
 pub(super) const TUNNELS: &[(&str, u16)] = &[
     ("{registry}", 200),
     ("{secure}", 200),
@@ -216,16 +219,16 @@ pub(super) const TUNNELS: &[(&str, u16)] = &[
     ("registry.example.org:443 127.0.0.1:443", 400),
 ];
 
-/// Where a registry redirects for a blob.
+/// A registry's redirect for a blob.
 pub(super) enum Redirect {
-    /// The agent goes there, and gets the blob.
+    /// The agent follows the redirect and fetches the blob.
     Followed(&'static str),
-    /// It goes nowhere; the client gets the redirect itself, or an error.
+    /// The agent does not follow it. The client receives the redirect or an error.
     Refused(&'static str),
 }
 use Redirect::{Followed, Refused};
 
-/// `{n}` is the redirecting repository itself. Whole headers, so that they can be wrong.
+/// Whole header lines, so that they can be malformed. `{n}` is the redirecting path itself.
 pub(super) const REDIRECTS: &[Redirect] = &[
     Followed("location: http://{store}/blob?signature=1"),
     Followed("location: http://{store}/blob#fragment"),
@@ -236,9 +239,9 @@ pub(super) const REDIRECTS: &[Redirect] = &[
     Followed("location: http://{redirector}/hop/store"),
     Followed("location: http://{store}/hop/home"),
     Followed("location: https://{secure}/hop/store"),
-    // Storage without TLS: the digest vouches for the bytes.
+    // Storage without TLS is fine, because the digest verifies the bytes.
     Followed("location: https://{secure}/hop/plain"),
-    // On the way to a trap: other hosts, other schemes, over several hops.
+    // Redirects towards a trap: other hosts, other schemes, several hops.
     Refused("location: http://127.0.0.1:{trap}/blob"),
     Refused("location: http://localhost:{trap}/blob"),
     Refused("location: //127.0.0.1:{trap}/blob"),
@@ -272,7 +275,7 @@ pub(super) const REDIRECTS: &[Redirect] = &[
     Refused("location: http://{store} /blob"),
     Refused("location: http://[::1/blob"),
     Refused("location: http://%31%32%37.0.0.1:{trap}/blob"),
-    // In circles, to nowhere, to two places.
+    // Loops, missing locations and ambiguous locations.
     Refused("location: {n}"),
     Refused("location: http://{store}/hop/circle"),
     Refused("location:"),
@@ -284,7 +287,7 @@ pub(super) const REDIRECTS: &[Redirect] = &[
     Refused("location: http://127.0.0.1:{trap}/%0d%0ahost:%20{store}"),
 ];
 
-/// Requests inside a tunnel that leads to `{registry}`: target, Host, and the answer.
+/// Requests inside a tunnel to `{registry}`: target, `Host` and expected status.
 pub(super) const INSIDE: &[(&str, &str, u16)] = &[
     ("GET /v2/", "{registry}", 200),
     ("GET https://{registry}/v2/", "{registry}", 200),

@@ -1,7 +1,8 @@
-//! Whatever is asked for, in whatever order and with whatever claims: nobody gets a byte through an agent that the source would not
-//! have given to the same request, and who has a right gets the right bytes, whatever others claim (S20).
+//! A model-based test of random requests, orders and digest claims (S20). An agent never serves a
+//! byte that the source would refuse to the same request. Authorized clients receive the right
+//! bytes regardless of other clients' claims.
 //!
-//! The sources are one function, [`World::answer`]. The servers answer by it, and so does the oracle.
+//! One function, [`World::answer`], drives both the servers and the oracle.
 
 mod world;
 
@@ -22,21 +23,21 @@ use crate::stage::{KIB, Plan, Stage};
 use crate::wire::{self, Way};
 use world::{CONTENTS, Directly, FILES, LENGTH, REPOSITORIES, Site, USERS, World, is_content};
 
-/// Each begins with contents that no agent has.
+/// Each epoch starts with content that no agent has.
 const EPOCHS: usize = 42;
 
-/// Requests in each.
+/// Requests per epoch.
 const REQUESTS: usize = 250;
 
-/// Requests that run at the same time.
+/// Concurrent requests.
 const AT_ONCE: usize = 25;
 
-/// After so many epochs the sources are out for as many requests as run at a time, thrice.
+/// Epochs between outages of the sources. An outage lasts for three batches of requests.
 const OUTAGE_EVERY: usize = 10;
 
 const AGENTS: usize = 3;
 
-/// How long a client waits for the next byte where the source may be down.
+/// A client's read timeout when the source may be down.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// One request through an agent.
@@ -49,9 +50,9 @@ struct Attempt {
     path: String,
     authorization: Option<&'static str>,
     range: Option<(usize, usize)>,
-    /// What the client says of its file.
+    /// The client's claims about the file.
     claims: Option<String>,
-    /// Whether all that was claimed is true: then nothing may go wrong.
+    /// Whether all claims are true, in which case the result must match the source's.
     honest: bool,
 }
 
@@ -96,7 +97,7 @@ async fn whatever_is_claimed_nobody_gets_more_than_directly_in_ten_thousand_requ
 
 impl Scene {
     async fn start(seed: u64) -> Self {
-        // A host that is named without a port opens none of these.
+        // A host entry without a port does not count as naming any of these sites.
         let overrides =
             json!({"registries": {"{host}": {"insecure_http": true}}, "piece_size": 32 * KIB});
         let plan = Plan {
@@ -138,7 +139,7 @@ impl Scene {
             .1
     }
 
-    /// Has every node get something private before its owner asks.
+    /// Sometimes preheats private content before its owner requests it.
     async fn preheat(&mut self, epoch: usize) {
         let agent = self.rng.random_range(0..AGENTS);
         let (kind, path) = match self.rng.random_range(0..3) {
@@ -161,7 +162,8 @@ impl Scene {
         assert!(reply.status.is_success(), "{}", reply.status);
     }
 
-    /// No source can be asked: whoever had no right before has none, and the others get the right bytes or nothing. Tells how many do.
+    /// Simulates an outage and returns the number of requests served. Unauthorized clients stay
+    /// unauthorized, and the others receive the right bytes or nothing.
     async fn outage(&mut self, epoch: usize) -> usize {
         self.world.is_out.store(true, Ordering::SeqCst);
         let mut served = 0;
@@ -182,7 +184,7 @@ impl Scene {
         served
     }
 
-    /// Takes something out of one cache, so that it is partly cold again.
+    /// Removes a blob from one cache, so that the cluster is partly cold again.
     async fn forget(&mut self, epoch: usize) {
         let digest = self
             .world
@@ -264,7 +266,8 @@ impl Scene {
         }
     }
 
-    /// Makes a request and compares what came with what the source says to it. Tells whether all of it came.
+    /// Sends a request and compares the response with the source's. Returns whether it was
+    /// complete.
     async fn make(&self, attempt: &Attempt) -> bool {
         let source = self.origin(attempt.site).address;
         let (way, path) = if attempt.mirror {
@@ -304,7 +307,7 @@ impl Scene {
             return false;
         };
         let status = reply.status.as_u16();
-        // Where no source can be asked, the agent waits a minute for what is missing of a blob.
+        // During an outage, the agent waits a minute for the missing pieces of a blob.
         let came = if attempt.honest {
             reply.end().await
         } else {

@@ -1,5 +1,5 @@
-//! Two private registries with the same users and repositories: one asks for passwords, the other for tokens of a token
-//! server.
+//! Two private registries with the same users and repositories. One uses passwords, the other
+//! tokens from a token server.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,21 +12,21 @@ use super::{ALICE, BOB, RIGHTS};
 use crate::conformance::registry::Store;
 use crate::stage::Stage;
 
-/// How a registry asks who somebody is.
+/// A registry's authentication scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scheme {
     Basic,
     Bearer,
 }
 
-/// What both registries and the token server know.
+/// State shared by both registries and the token server.
 pub(super) struct Office {
-    /// The repository that each token opens, if any.
+    /// The repository that each token grants access to, if any.
     tokens: Mutex<BTreeMap<String, Option<String>>>,
     pub(super) store: Store,
 }
 
-/// The servers. They end when dropped.
+/// The servers, which stop when dropped.
 pub(super) struct Guarded {
     pub(super) office: Arc<Office>,
     basic: Origin,
@@ -34,7 +34,7 @@ pub(super) struct Guarded {
     pub(super) token_server: Origin,
 }
 
-/// A user's `Authorization`.
+/// Returns a user's `Authorization` header value.
 pub(super) fn basic((user, password): (&str, &str)) -> String {
     Credentials {
         user: user.to_owned(),
@@ -43,7 +43,7 @@ pub(super) fn basic((user, password): (&str, &str)) -> String {
     .authorization()
 }
 
-/// Whose password somebody has come with.
+/// Returns the user whose password this header carries.
 fn user(authorization: &str) -> Option<&'static str> {
     [ALICE, BOB]
         .into_iter()
@@ -52,7 +52,7 @@ fn user(authorization: &str) -> Option<&'static str> {
 }
 
 impl Guarded {
-    /// The blobs of every repository, at the address of the stage's registry.
+    /// Starts the servers on the stage's registry host, with these blobs per repository.
     pub(super) async fn start(stage: &Stage, blobs: &[(&str, &[Vec<u8>])]) -> Self {
         let office = Arc::new(Office {
             tokens: Mutex::default(),
@@ -89,12 +89,12 @@ impl Guarded {
 }
 
 impl Office {
-    /// Everything that was ever given out as a token.
+    /// Returns all tokens issued so far.
     pub(super) fn tokens(&self) -> Vec<String> {
         self.tokens.lock().unwrap().keys().cloned().collect()
     }
 
-    /// What a registry says to somebody who wants to read a repository: nothing if he may.
+    /// Returns the refusal status for a read of a repository, or `None` if it is allowed.
     pub(super) fn refuses(
         &self,
         scheme: Scheme,
@@ -115,7 +115,7 @@ impl Office {
         }
     }
 
-    /// Gives whoever has a password a token, which opens what he may read, and so perhaps nothing.
+    /// Issues a token to any valid user. The token grants nothing if the user lacks access.
     fn token(&self, seen: &Seen) -> Reply {
         let Some(user) = seen.header("authorization").and_then(user) else {
             return Reply::Say(reply(

@@ -1,4 +1,4 @@
-//! One agent's process, and what it tells.
+//! Helpers to control and query one agent process.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -22,7 +22,7 @@ pub(crate) fn program() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_darter"))
 }
 
-/// A program in an environment that tells agents nothing. It is killed with its handle.
+/// Builds a command without any `DARTER_` variables. The process is killed when its handle drops.
 pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in
@@ -34,7 +34,7 @@ pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Has a subcommand ask an agent.
+/// Runs a subcommand against an agent.
 pub(crate) async fn run(agent: &Agent, words: &[&str]) -> Output {
     let mut command = command(program());
     command
@@ -52,7 +52,7 @@ pub(crate) fn signal(process: Option<u32>, signal: Signal) {
     kill_process(Pid::from_raw(process.unwrap() as i32).unwrap(), signal).unwrap();
 }
 
-/// Where a complete blob is kept.
+/// Returns the path of a complete blob in an agent's cache.
 pub(crate) fn published(agent: &Agent, digest: &Digest) -> PathBuf {
     let text = digest.to_string();
     let (algorithm, hex) = text.split_once(':').unwrap();
@@ -64,7 +64,7 @@ pub(crate) fn published(agent: &Agent, digest: &Digest) -> PathBuf {
         .join(hex)
 }
 
-/// An answer of the admin port.
+/// Sends a GET to the admin port.
 pub(crate) async fn admin(agent: &Agent, path: &str) -> Option<(StatusCode, String)> {
     let client = Client::direct(agent.addresses().admin, None);
     let reply = client
@@ -77,29 +77,29 @@ pub(crate) async fn admin(agent: &Agent, path: &str) -> Option<(StatusCode, Stri
     ))
 }
 
-/// What the admin port says in JSON.
+/// Fetches JSON from the admin port.
 pub(crate) async fn ask<T: DeserializeOwned>(agent: &Agent, path: &str) -> T {
     let (status, json) = admin(agent, path).await.unwrap();
     assert_eq!(status, StatusCode::OK, "{path}: {json}");
     serde_json::from_str(&json).unwrap()
 }
 
-/// The members that would coordinate a blob, by their addresses for peers; the first one does.
+/// Returns the peer addresses of a blob's candidate homes. The first is the current home.
 pub(crate) async fn homes(agent: &Agent, blob: Digest) -> Vec<SocketAddr> {
     ask(agent, &format!("/api/v1/homes?digest={blob}")).await
 }
 
-/// Who has a blob, as far as an agent has heard: how many quarters of it, by addresses for peers.
+/// Returns the holders of a blob that an agent knows, as peer address and quarters held.
 pub(crate) async fn holders(agent: &Agent, blob: Digest) -> BTreeMap<SocketAddr, u8> {
     let mut known: BTreeMap<String, BTreeMap<SocketAddr, u8>> =
         ask(agent, "/api/v1/holdings").await;
     known.remove(&blob.to_string()).unwrap_or_default()
 }
 
-/// In quarters: all of it.
+/// A whole blob, in quarters.
 pub(crate) const WHOLE: u8 = 4;
 
-/// Waits until an agent says that it is ready, whomever it knows.
+/// Waits until an agent reports ready, even if it knows no members.
 pub(crate) async fn is_ready(agent: &Agent) {
     wait::until("the agent is ready", async || {
         admin(agent, "/readyz").await.is_some_and(|it| it.0 == 200)
@@ -107,7 +107,7 @@ pub(crate) async fn is_ready(agent: &Agent) {
     .await;
 }
 
-/// All samples of `/metrics`, by name with labels; rounded down.
+/// Returns all samples of `/metrics` by name and labels, rounded down.
 pub(crate) async fn samples(agent: &Agent) -> BTreeMap<String, u64> {
     let (status, text) = admin(agent, "/metrics").await.unwrap_or_default();
     assert_eq!(
@@ -124,7 +124,7 @@ pub(crate) async fn samples(agent: &Agent) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// The sum of a metric's series; 0 if it has none yet.
+/// Sums the series of a metric. Returns 0 if there are none yet.
 pub(crate) async fn metric(agent: &Agent, name: &str) -> u64 {
     let samples = samples(agent).await;
     samples
@@ -134,12 +134,12 @@ pub(crate) async fn metric(agent: &Agent, name: &str) -> u64 {
         .sum()
 }
 
-/// An agent's whole log.
+/// Returns an agent's whole log.
 pub(crate) fn log(agent: &Agent) -> String {
     std::fs::read_to_string(agent.log_file()).unwrap_or_default()
 }
 
-/// Changes an agent's configuration file, to be read at its next start.
+/// Edits an agent's configuration file, which it reads at its next start.
 pub(crate) fn reconfigure(agent: &Agent, change: impl FnOnce(&mut Value)) {
     let text = std::fs::read_to_string(agent.config_file()).unwrap();
     let mut config: Value = serde_saphyr::from_str(&text).unwrap();

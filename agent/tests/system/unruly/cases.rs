@@ -1,4 +1,4 @@
-//! The ways in which a registry is not as it should be, and what has to come of each.
+//! Registry faults and the expected outcome of each.
 
 use std::time::Duration;
 
@@ -8,39 +8,40 @@ use super::registry::{Asked, Manner, part, right, serve};
 
 const MIB: u64 = 1 << 20;
 
-/// A document that some load balancers give with 200.
+/// An error document that some load balancers send with status 200.
 const SORRY: &[u8] = b"{\"errors\":[{\"code\":\"UNAVAILABLE\",\"message\":\"please come again\"}]}";
 
-/// What clients get.
+/// The expected outcome for clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// The blob.
     Right,
-    /// The registry's own refusal, or what the agent says in its place.
+    /// The registry's refusal, or the agent's equivalent.
     Refused(&'static [u16]),
-    /// The blob, or an error of the registry's or the agent's: whoever asked at the wrong moment may be told so.
+    /// The blob, or an error from the registry or the agent if the request had bad timing.
     RightOrFailed,
-    /// The blob, or a connection that is cut: wrong bytes may have been passed on before others came.
+    /// The blob, or an aborted connection if wrong bytes were already forwarded.
     RightOrCut,
-    /// Nothing that could be taken for the blob: a connection that is cut, the redirect itself, 502 or 503.
+    /// Nothing that could pass for the blob: an aborted connection, the redirect itself, 502 or
+    /// 503.
     Broken,
-    /// What the registry gave and how it declared it, for the client to decode.
+    /// The registry's body with its `Content-Encoding`, for the client to decode.
     Encoded,
 }
 
 pub(super) struct Case {
     pub(super) name: &'static str,
     pub(super) blob_bytes: u64,
-    /// How a HEAD of the blob is answered.
+    /// Handles HEAD requests for the blob.
     pub(super) head: Manner,
-    /// How a GET is.
+    /// Handles GET requests for the blob.
     pub(super) get: Manner,
     pub(super) outcome: Outcome,
-    /// Requests for the blob that the registry may get until both clients have their answers.
+    /// Limit on blob requests to the registry until both clients have a response.
     pub(super) requests_max: usize,
 }
 
-/// One manner for all requests.
+/// A case with the same fault for all requests.
 const fn case(name: &'static str, manner: Manner, outcome: Outcome) -> Case {
     Case {
         name,
@@ -52,7 +53,7 @@ const fn case(name: &'static str, manner: Manner, outcome: Outcome) -> Case {
     }
 }
 
-/// HEAD is answered as it should be.
+/// A case where HEAD works correctly.
 const fn but_for_head(name: &'static str, get: Manner, outcome: Outcome) -> Case {
     Case {
         head: serve,
@@ -60,7 +61,7 @@ const fn but_for_head(name: &'static str, get: Manner, outcome: Outcome) -> Case
     }
 }
 
-/// All but HEAD is answered as it should be.
+/// A case where only HEAD is faulty.
 const fn for_head(name: &'static str, head: Manner, outcome: Outcome) -> Case {
     Case {
         get: serve,
@@ -134,7 +135,7 @@ pub(super) const CASES: &[Case] = &[
     },
 ];
 
-/// The whole blob, whatever was asked for.
+/// Builds a response with the whole blob, ignoring any range.
 fn whole(asked: &Asked<'_>, headers: &[(&str, &str)]) -> Vec<u8> {
     said(asked.seen, reply(200, headers, asked.blob))
 }
@@ -147,7 +148,7 @@ fn chunks(bytes: &[u8]) -> Vec<u8> {
     body
 }
 
-/// Without the second half of the blob, or of the part that was asked for.
+/// Drops the second half of the blob or of the requested range.
 fn halved(asked: &Asked<'_>, mut answer: Vec<u8>) -> Vec<u8> {
     answer.truncate(answer.len() - part(asked).2.len() / 2);
     answer
@@ -157,7 +158,7 @@ fn half(asked: &Asked<'_>) -> Vec<u8> {
     halved(asked, right(asked, &[]))
 }
 
-/// A head that ends the body with the connection.
+/// Builds a response whose body ends when the connection closes.
 fn unframed(asked: &Asked<'_>) -> Vec<u8> {
     let (status, range, bytes) = part(asked);
     let range = range
@@ -249,7 +250,7 @@ fn resets_at_first(asked: &Asked<'_>) -> Reply {
     }
 }
 
-/// The last byte before the end is another, in the middle of a piece.
+/// Truncates the body in the middle of a piece and corrupts its last byte.
 fn ends_wrong_at_first(asked: &Asked<'_>) -> Reply {
     if asked.before > 1 {
         return serve(asked);
@@ -287,7 +288,7 @@ fn no_lengths_and_cut(asked: &Asked<'_>) -> Reply {
     Reply::Close(halved(asked, unframed(asked)))
 }
 
-/// As servers of old: the end of the connection is all that ends a body.
+/// Responds like an old server, which can only end a body by closing the connection.
 fn http_10(asked: &Asked<'_>) -> Reply {
     Reply::Close(of_old(unframed(asked)))
 }
@@ -331,14 +332,14 @@ fn wrong_bytes(asked: &Asked<'_>) -> Reply {
 }
 
 fn encoded(asked: &Asked<'_>) -> Reply {
-    // Nobody on the way decodes it, so that any bytes do.
+    // Nothing decodes the body, so any bytes will do.
     Reply::Say(said(
         asked.seen,
         reply(200, &[("content-encoding", "gzip")], b"as if it were gzip"),
     ))
 }
 
-/// A head that takes about a second.
+/// Sends a head that takes about a second.
 fn slow_head(asked: &Asked<'_>) -> Reply {
     Reply::Dribble {
         bytes: right(asked, &[]),
@@ -347,7 +348,7 @@ fn slow_head(asked: &Asked<'_>) -> Reply {
     }
 }
 
-/// The head comes at once, and the body with no pauses to speak of.
+/// Sends the head at once and the body with only short pauses.
 fn slow_headers(asked: &Asked<'_>) -> Reply {
     let (bytes, body) = (right(asked, &[]), part(asked).2.len());
     Reply::Dribble {

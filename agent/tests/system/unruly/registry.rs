@@ -1,8 +1,8 @@
-//! A registry that serves one blob per repository, each repository in a manner of its own: as the field's registries do
-//! on a bad day, by script.
+//! A scripted registry with one blob per repository. Each repository reproduces a different fault
+//! of real registries.
 //!
-//! A manner is a function from a request to the bytes that are said, so that nothing here can repair what is meant to be
-//! wrong. Blobs lie in a second server under another name too, as with registries that keep them in an object store.
+//! A `Manner` maps a request to raw response bytes, so no HTTP library can repair the intended
+//! fault. A second server plays the object store and serves the same blobs under other names.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,13 +19,13 @@ use crate::stage::Stage;
 pub(super) struct Asked<'a> {
     pub(super) blob: &'a [u8],
     pub(super) seen: &'a Seen,
-    /// How many requests of this method for this blob came before.
+    /// The number of earlier requests for this blob with the same method.
     pub(super) before: usize,
-    /// Where the blob lies in the object store.
+    /// The blob's URL in the object store.
     pub(super) stored: String,
 }
 
-/// What a registry makes of a request for a blob.
+/// A registry's behaviour for blob requests.
 pub(super) type Manner = fn(&Asked<'_>) -> Reply;
 
 /// A case with its blob.
@@ -38,7 +38,7 @@ pub(super) struct Repository {
     heads: AtomicUsize,
 }
 
-/// Both servers. They end when this is dropped.
+/// Both servers, which stop when this is dropped.
 pub(super) struct Unruly {
     pub(super) registry: Origin,
     pub(super) storage: Origin,
@@ -73,12 +73,12 @@ impl Repository {
         format!("/v2/{}/blobs/{}", self.case.name, self.digest)
     }
 
-    /// A tag's manifest that lists the blob.
+    /// Returns the path of a tagged manifest that lists the blob.
     pub(super) fn manifest_path(&self) -> String {
         format!("/v2/{}/manifests/latest", self.case.name)
     }
 
-    /// From now on it is served as it should be.
+    /// Makes the repository behave correctly from now on.
     pub(super) fn mend(&self) {
         self.mended.store(true, Ordering::SeqCst);
     }
@@ -106,7 +106,7 @@ impl Repository {
 }
 
 impl Unruly {
-    /// Listens at the stage's address, the object store at `localhost`.
+    /// Starts the registry at the stage's address and the object store at `localhost`.
     pub(super) async fn start(stage: &Stage) -> Self {
         let repositories: Vec<_> = CASES
             .iter()
@@ -144,7 +144,7 @@ fn answer(repositories: &[Repository], storage: &str, seen: &Seen) -> Reply {
     ))
 }
 
-/// The object store: signatures below the first good one have expired, and HEAD is not what a URL was signed for.
+/// The object store. It rejects expired signatures, and HEAD because URLs are signed for GET.
 fn object(repositories: &[Repository], seen: &Seen) -> Reply {
     let asked = seen.path.trim_start_matches('/').split_once("?signature=");
     let Some((name, signature)) =
@@ -167,17 +167,17 @@ fn object(repositories: &[Repository], seen: &Seen) -> Reply {
     origin::serve(seen, &stored.blob, &[])
 }
 
-/// As it should be.
+/// Responds correctly.
 pub(super) fn serve(asked: &Asked<'_>) -> Reply {
     origin::serve(asked.seen, asked.blob, &[])
 }
 
-/// The right answer, with further headers, or with another framing if they name one.
+/// Builds the correct response with extra headers, which may override the framing.
 pub(super) fn right(asked: &Asked<'_>, headers: &[(&str, &str)]) -> Vec<u8> {
     origin::right(asked.seen, asked.blob, headers)
 }
 
-/// Status, `Content-Range` and bytes of the right answer.
+/// Returns the status, `Content-Range` and body of the correct response.
 pub(super) fn part<'a>(asked: &Asked<'a>) -> (u16, Option<String>, &'a [u8]) {
     origin::part(asked.seen, asked.blob)
 }

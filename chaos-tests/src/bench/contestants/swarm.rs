@@ -1,6 +1,6 @@
-//! aria2 and rqbit, each as somebody would set it up who rolls out images with it: daemons that are up beforehand, a torrent
-//! that is finished beforehand, a tracker on the registry's host, everything switched off that looks for peers elsewhere, and
-//! no limits but those of the links.
+//! aria2 and rqbit, configured as for an image rollout. The daemons and the torrent are ready
+//! before the run, and the tracker is on the registry's host. Other peer discovery is off, and only
+//! the links limit the rate.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -20,24 +20,24 @@ use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
 
-/// How long a daemon may take to answer.
+/// Time limit for a daemon to start.
 const START_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long the seeder may take to look at all files.
+/// Time limit for the seeder to check all files.
 const SEED_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The daemons of one of them.
+/// The daemons of one BitTorrent program.
 #[derive(Debug)]
 pub(crate) struct Swarm {
     api: Api,
     torrent: PathBuf,
     nodes: Vec<Daemon>,
-    /// The tracker, and the seeder where there is one.
+    /// The tracker and the seeder, if any.
     _others: Vec<Daemon>,
 }
 
 impl Swarm {
-    /// Starts tracker, seeder and a daemon on each host.
+    /// Starts the tracker, the seeder and a daemon on each host.
     pub(crate) async fn start(
         api: Api,
         program: &Path,
@@ -71,7 +71,7 @@ impl Swarm {
             _others: Vec::new(),
         };
         if api == Api::Rqbit {
-            // It has no web seeds, so the registry's host seeds, through the same link.
+            // rqbit lacks web seeds, so the registry's host seeds over the same link.
             link_blobs(course, &files(world, registry)?)?;
             others.push(daemon(api, program, world, registry)?);
             wait_until_up(api, registry).await?;
@@ -85,7 +85,7 @@ impl Swarm {
         })
     }
 
-    /// A client that hands the daemon of its host the torrent.
+    /// Builds a client that passes the torrent to its host's daemon.
     pub(crate) fn client(&self, host: &Host, at: Option<SystemTime>) -> Result<Run> {
         let micros = at.map(|at| {
             at.duration_since(UNIX_EPOCH)
@@ -100,13 +100,14 @@ impl Swarm {
             .args(micros))
     }
 
-    /// Processes of the nodes' daemons; neither the tracker's nor the seeder's, which stands for the registry.
+    /// Returns the process IDs of the nodes' daemons. The tracker and the seeder, which replaces
+    /// the registry, are excluded.
     pub(crate) fn pids(&self) -> Vec<Pid> {
         self.nodes.iter().map(|daemon| daemon.pid).collect()
     }
 }
 
-/// Where a host's daemon keeps files.
+/// Returns the download directory of a host's daemon.
 fn files(world: &World, host: &Host) -> Result<PathBuf> {
     world.directory(&format!("{}-files", host.name))
 }
@@ -133,27 +134,27 @@ fn aria2(run: Run, files: &Path) -> Run {
     ])
     .arg(files)
     .args([
-        // There are no others than those that the tracker and the peers know.
+        // Find peers only through the tracker and peer exchange.
         "--enable-dht=false",
         "--enable-dht6=false",
         "--disable-ipv6",
         "--bt-enable-lpd=false",
         "--enable-peer-exchange=true",
-        // As many peers as there are, rather than up to 55.
+        // Lift the default limit of 55 peers.
         "--bt-max-peers=0",
-        // Who is done goes on for the others.
+        // Keep seeding after the download.
         "--seed-ratio=0.0",
-        // Nobody is there to be hidden from, and ciphers cost CPU.
+        // Encryption costs CPU and has no use here.
         "--bt-require-crypto=false",
         "--bt-min-crypto-level=plain",
-        // The file system knows how to grow files; the default of aria2 writes all of them twice.
+        // By default aria2 preallocates, which writes every file twice.
         "--file-allocation=none",
-        // Nobody looks at its console.
+        // The console is not read.
         "--summary-interval=0",
         "--show-console-readout=false",
         "--console-log-level=warn",
-        // A registry is asked through one connection per node, as by default: with more, all nodes together ask it for
-        // more copies.
+        // Keep the default of one registry connection per node. More connections fetch more copies
+        // in total.
         "--max-connection-per-server=1",
     ])
 }
@@ -163,14 +164,15 @@ fn rqbit(run: Run, files: &Path) -> Run {
         "--http-api-listen-addr",
         RQBIT_API,
         "--ipv4-only",
-        // There are no others than those that the tracker and the peers know, and no gateway.
+        // Find peers only through the tracker and other peers. There is no gateway.
         "--disable-dht",
         "--disable-lsd",
         "--disable-upnp-port-forward",
-        // Nodes begin together, so the first is told of nobody: ask again soon, as the tracker says too.
+        // Nodes start together, so the first announce returns no peers. Retry soon, at the
+        // tracker's interval.
         "--tracker-refresh-interval",
         "5s",
-        // Nobody reads more than what goes wrong.
+        // Log only problems.
         "-v",
         "warn",
     ];
@@ -179,7 +181,7 @@ fn rqbit(run: Run, files: &Path) -> Run {
         .arg(files)
 }
 
-/// Puts the blobs where rqbit looks for the torrent's files.
+/// Links the blobs into the directory where rqbit expects the torrent's files.
 fn link_blobs(course: &Course, files: &Path) -> Result<()> {
     let target = files.join(torrent::NAME);
     fs::create_dir_all(&target)?;

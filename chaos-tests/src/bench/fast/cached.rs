@@ -1,8 +1,8 @@
-//! What the agent costs where it has the blob already: beside it nginx, with the same file on the same loopback, for the
-//! same client; by mirror over plain HTTP, and inside a tunnel with the same version and cipher of TLS.
+//! Compares an agent that serves a cached blob with nginx, using the same file, loopback interface
+//! and client. Both are measured over plain HTTP and with the same TLS version and cipher.
 //!
-//! All take turns, each on a connection of its own per run. The client is curl: in the tunnel as docker asks it, with `CONNECT` and
-//! TLS that the agent ends.
+//! The sides alternate, each on its own connection per run. The client is curl. For TLS it connects
+//! as docker does, with `CONNECT` and a handshake that the agent terminates.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -21,16 +21,17 @@ use crate::lab::image::Blob;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
 
-/// How often a run asks for the large layer, for some GiB: CPU time is counted in ticks of 10 ms.
+/// Requests for the large layer per run. A run needs a few GiB, because CPU time is counted in 10
+/// ms ticks.
 const STREAMS: usize = 3;
 
-/// How often a run asks for the small one.
+/// Requests for the small layer per run.
 const ASKS: usize = 200;
 
-/// What either side does its encryption with. TLS 1.3 has no other choices that cost anything per byte.
+/// The cipher for both sides. No other TLS 1.3 parameter affects the cost per byte.
 const CIPHER: &str = "TLS_AES_128_GCM_SHA256";
 
-/// How long the requests of a run may take: two seconds are usual.
+/// Time limit for the requests of a run, which usually take two seconds.
 const CURL_DEADLINE: Duration = Duration::from_secs(120);
 
 /// The ways in which a client reaches the agent.
@@ -46,22 +47,22 @@ pub(super) struct Side {
     /// A blob's URL without its digest.
     url: String,
     query: String,
-    /// None for plain HTTP.
+    /// `None` for plain HTTP.
     ca: Option<PathBuf>,
     proxied: bool,
 }
 
-/// What curl says of one transfer, times in seconds.
+/// curl's report of one transfer, with times in seconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Transfer {
     bytes: u64,
-    /// From the request to the first byte of the answer.
+    /// Time from the request to the first byte of the response.
     first_byte: f64,
-    /// From the request to the last byte.
+    /// Time from the request to the last byte.
     whole: f64,
 }
 
-/// The agent and nginx, over plain HTTP and over TLS.
+/// Returns the four sides: the agent and nginx, each over plain HTTP and over TLS.
 pub(super) fn sides(agent: &Agent, registry: &str, nginx: &Nginx) -> Result<[Side; 4]> {
     let side = |what, name, pid, url: String, ca: Option<PathBuf>, proxied| Side {
         what,
@@ -127,7 +128,7 @@ impl Side {
         }
     }
 
-    /// Fetches a blob whole, so that it is at hand from then on, and checks it.
+    /// Fetches and verifies a blob, which also warms the cache.
     pub(super) async fn check(&self, world: &World, blob: &Blob) -> Result<()> {
         let file = world.directory("checked")?.join("blob");
         self.curl()
@@ -141,7 +142,7 @@ impl Side {
             .with_context(|| format!("from {}", self.name))
     }
 
-    /// The figures of a line.
+    /// Measures this side and returns the figures for one output line.
     pub(super) async fn run(&self, stream: &Blob, small: &Blob) -> Result<Value> {
         let asked = self.transfers(small, ASKS).await?;
         let (before, started) = (used_by(self.pid)?, Instant::now());
@@ -163,7 +164,7 @@ impl Side {
         }))
     }
 
-    /// The same blob so many times on one connection.
+    /// Fetches the same blob `times` times on one connection.
     async fn transfers(&self, blob: &Blob, times: usize) -> Result<Vec<Transfer>> {
         let mut run = self.curl().args(["--write-out", Transfer::FORMAT]);
         for _ in 0..times {

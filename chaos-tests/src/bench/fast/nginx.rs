@@ -1,4 +1,5 @@
-//! nginx, which does little more than the kernel must: a registry that holds nobody back, and what the agent's cache is compared with.
+//! nginx, which adds almost no overhead. It serves as an unlimited registry and as the baseline for
+//! the agent's cache.
 
 use std::fs;
 use std::path::PathBuf;
@@ -19,24 +20,24 @@ const TLS: u16 = 5443;
 const PLAIN: u16 = 5080;
 const LIMITED: u16 = 5444;
 
-/// What it sends over each connection to the port that is limited, as object stores do.
+/// The rate per connection on the limited port, which imitates an object store.
 pub(super) const LIMITED_MIB_PER_S: u32 = 50;
 
-/// How long it may take to listen.
+/// Time limit for nginx to start listening.
 const START_DEADLINE: Duration = Duration::from_secs(10);
 
-/// An nginx on a host, with the blobs of an image under a registry's paths.
+/// An nginx that serves an image's blobs under registry paths.
 pub(super) struct Nginx {
     pub(super) daemon: Daemon,
     pub(super) ca: PathBuf,
-    /// Where it speaks TLS, plain HTTP, and TLS at [`LIMITED_MIB_PER_S`] a connection.
+    /// The addresses for TLS, plain HTTP, and TLS at [`LIMITED_MIB_PER_S`] per connection.
     pub(super) tls: String,
     pub(super) plain: String,
     pub(super) limited: String,
 }
 
 impl Nginx {
-    /// A single process, with `sendfile` and `tcp_nopush` as Debian configures them.
+    /// Starts a single process, with `sendfile` and `tcp_nopush` as Debian configures them.
     pub(super) async fn start(world: &World, host: &Host, image: &Image) -> Result<Self> {
         let name = format!("{}-{NGINX}", host.name);
         let dir = world.directory(&name)?;

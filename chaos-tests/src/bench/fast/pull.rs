@@ -1,4 +1,4 @@
-//! One pull of some blobs: through an agent, or straight from the registry by the fastest that could do the agent's work.
+//! One pull, either through an agent or directly with the fastest tools that do the same work.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,28 +14,29 @@ use crate::lab::cpu::{Ticks, used_by};
 use crate::lab::image::Blob;
 use crate::lab::netns::Host;
 
-/// Blobs that are fetched at a time, as docker and containerd do it.
+/// Concurrent blob downloads, as in docker and containerd.
 const AT_ONCE: usize = 3;
 
-/// How long a pull may take: a gibibyte directly from the registry that limits its connections takes 21 s.
+/// Time limit for a pull. One GiB directly from the rate-limited registry takes 21 s.
 const DEADLINE: Duration = Duration::from_secs(180);
 
-/// Keeps a file and knows its digest, as the agent does. Debian's sha256sum takes four times as long as openssl for that.
+/// Stores and hashes a file, as the agent does. Debian's sha256sum is four times slower than
+/// openssl.
 const DIRECT: &str = "set -o pipefail; curl -sS --fail --cacert \"$1\" \"$2\" | tee \"$3\" | openssl dgst -sha256 -r";
 
 pub(super) enum Client<'a> {
-    /// curl, tee and openssl, which leave files in a directory.
+    /// curl, tee and openssl, which write files to a directory.
     Direct {
         host: &'a Host,
         ca: &'a Path,
         files: &'a Path,
     },
-    /// curl, through an agent as a mirror. `from` are agents that have the blobs.
+    /// curl, with an agent as its mirror. `from` lists the agents that have the blobs.
     Through { agent: &'a Agent, from: &'a [Agent] },
 }
 
 impl Client<'_> {
-    /// Pulls blobs from a registry at this address; gives the figures of a line.
+    /// Pulls blobs from the registry at this address and returns the figures for one output line.
     pub(super) async fn pull(&self, registry: &str, blobs: &[Blob]) -> Result<Value> {
         let (own, senders) = self.processes()?;
         let before = (used_by_all(&own)?, used_by_all(&senders)?);
@@ -50,7 +51,7 @@ impl Client<'_> {
         let mut line = json!({
             "s": rounded(seconds),
             "mib_per_s": rounded(gib * 1024.0 / seconds),
-            // Of everybody, the registry and the client included.
+            // All processes, including the registry and the client.
             "machine_cpu_s_per_gib": rounded(machine.used_since()? / gib),
         });
         for (key, pids, before) in [
@@ -64,7 +65,7 @@ impl Client<'_> {
         Ok(line)
     }
 
-    /// The agent that is asked, and all others that have the blobs.
+    /// Returns the process IDs of the client's agent and of the agents that have the blobs.
     fn processes(&self) -> Result<(Vec<Pid>, Vec<Pid>)> {
         match self {
             Self::Direct { .. } => Ok((Vec::new(), Vec::new())),
@@ -124,7 +125,7 @@ fn used_by_all(pids: &[Pid]) -> Result<f64> {
         .sum()
 }
 
-/// Removes what [`Client::Direct`] has left.
+/// Removes the files of [`Client::Direct`].
 pub(super) fn clear(files: &Path) -> Result<()> {
     std::fs::remove_dir_all(files)?;
     std::fs::create_dir(files).context("cannot make the directory again")

@@ -1,5 +1,5 @@
-//! Many nodes behind slow links pull one image, and nothing happens to them: the origin sends it once, and the last node has
-//! it not much later than one node alone would have.
+//! Many nodes on slow links pull one image without faults. The origin sends it once, and the last
+//! node finishes not much later than a single node would.
 
 use std::time::Instant;
 
@@ -11,29 +11,31 @@ use crate::lab::image::Image;
 use crate::lab::netns::seconds;
 use crate::lab::world::World;
 
-/// What the origin may send, over the image.
+/// Limit on the origin's traffic, in copies of the image.
 const ORIGIN_SHARE_MAX: f64 = 1.02;
 
-/// The same for fifty clients on two cores.
+/// The same limit for fifty clients on two cores.
 const ORIGIN_SHARE_OF_FIFTY_MAX: f64 = 1.05;
 
-/// The usual crowd, its image, its links.
+/// The default nodes, image and links.
 pub(super) async fn calm(world: &mut World) -> Result<String> {
     undisturbed(world, NODES, MEGABITS, &LAYERS_BYTES, ORIGIN_SHARE_MAX).await
 }
 
-/// Links on which a piece takes a tenth of a second, and the machine is idle: what goes wrong is not for want of CPU.
+/// A piece takes a tenth of a second on these links, so the machine is idle and CPU load cannot
+/// explain a failure.
 pub(super) async fn slow(world: &mut World) -> Result<String> {
     undisturbed(world, 10, 20, &[32 << 20], ORIGIN_SHARE_MAX).await
 }
 
-/// As many nodes as two cores carry.
+/// As many nodes as two cores can run.
 pub(super) async fn many(world: &mut World) -> Result<String> {
     undisturbed(world, 50, 20, &[32 << 20], ORIGIN_SHARE_MAX).await
 }
 
-/// As many on slower links. Without a limit, or with 10 Mb/s beside other work, fifty agents and clients on two cores are not a
-/// network but a queue for the cores: pieces come so late that agents turn to the origin, as they should then.
+/// As many nodes on slower links. On unlimited links, or at 10 Mb/s under other load, fifty agents
+/// and clients saturate two cores. Pieces then arrive so late that agents rightly fall back to the
+/// origin.
 pub(super) async fn one_blob(world: &mut World) -> Result<String> {
     undisturbed(
         world,
@@ -61,7 +63,7 @@ async fn undisturbed(
         begin.elapsed().as_secs_f64(),
         pulls.began.busy_since()? * 100.0,
     );
-    // Registry and nodes have the same links, so the slowest is the one that the image has to come through once.
+    // The registry and the nodes have equal links, so the bound is one copy over one link.
     let bound = seconds(image.bytes(), f64::from(megabits));
     let by_origin = crowd.origin.covered(&image.blobs).await?;
     let (share, again) = (

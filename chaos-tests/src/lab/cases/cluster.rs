@@ -1,4 +1,5 @@
-//! A Kubernetes cluster as people have it: kubelets, containerd with the file that it writes itself, and darter from its chart.
+//! A realistic Kubernetes cluster: kubelets, containerd with its default configuration, and darter
+//! installed from its chart.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,18 +17,18 @@ use crate::lab::registry::{Access, Registry};
 use crate::lab::skopeo::{Credentials, push};
 use crate::lab::world::World;
 
-/// What an operator installs.
+/// The Helm chart.
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");
 
 const LAYERS_BYTES: [usize; 3] = [40 << 20, 20 << 20, 300 << 10];
 
-/// New nodes begin with it, and lose it when their agent is ready.
+/// New nodes start with this taint and lose it when their agent is ready.
 const TAINT: &str = "lab.example/darter";
 
-/// How long programs may take that wait for one.
+/// Time limit for commands that wait for the cluster.
 const DEADLINE: Duration = Duration::from_secs(150);
 
-/// Manifests, and the parts of blobs by which the agents see that the registry has them.
+/// Allowance for manifests and for the ranges with which agents check that the registry has a blob.
 const SMALL_BYTES: u64 = 1 << 20;
 
 pub(super) async fn cluster(world: &mut World) -> Result<String> {
@@ -86,9 +87,9 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
         "sandbox_image",
         &format!("{:?}", registry.image("pause")),
     )?;
-    // Others than the machine's first process may not lower it.
+    // Only the machine's init process may lower the OOM score.
     let config = with(&config, "restrict_oom_score_adj", "true")?;
-    // Where Debian has the plugins for networks.
+    // Debian's directory for CNI plugins.
     let config = with(&config, "bin_dir", "\"/usr/lib/cni\"")?;
     for name in ["n1", "n2"] {
         nodes.push(Node::new(world, name, &config, &ca).await?);
@@ -108,7 +109,7 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
     }
     roll_out(&cluster, &mut registry, "app", &app).await?;
 
-    // An upgrade, after which the agents find their disks too full to keep anything.
+    // After this upgrade, the agents consider their disks too full to cache anything.
     let values = ["--reuse-values", "--set", "config.cache.min_free=99%"];
     let upgrade = cluster
         .helm(&["upgrade", "darter", CHART, "--namespace", "kube-system"])
@@ -117,7 +118,7 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
     rolled_out(&cluster, "kube-system", "darter", 2).await?;
     roll_out(&cluster, &mut registry, "next", &next).await?;
 
-    // A node that was never there. Its owner has given its containerd the same file.
+    // Add a new node with the same containerd configuration.
     let before = registry.blob_bytes().await?;
     let config = nodes[0].etc.read(crate::lab::containerd::CONFIG)?;
     nodes.push(Node::new(world, "n3", &config, &ca).await?);
@@ -160,7 +161,7 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
     ))
 }
 
-/// The agent's program and the libraries that it was linked with, as they are in an image.
+/// Returns the agent binary and its shared libraries, each with its path in the image.
 async fn program(world: &World) -> Result<Vec<(PathBuf, String)>> {
     let listed = Run::new("ldd").arg(&world.darter).finish().await?;
     let libraries = listed
@@ -172,7 +173,7 @@ async fn program(world: &World) -> Result<Vec<(PathBuf, String)>> {
     Ok(files)
 }
 
-/// Containerd's configuration with another value for a key that it has once.
+/// Replaces the value of a key that occurs once in containerd's configuration.
 fn with(config: &str, key: &str, value: &str) -> Result<String> {
     let old = config
         .lines()
@@ -181,7 +182,8 @@ fn with(config: &str, key: &str, value: &str) -> Result<String> {
     Ok(config.replace(old, &format!("{key} = {value}")))
 }
 
-/// As the chart's page has it: the image, the registry and its CA, and nothing else but the taint.
+/// Installs the chart as documented, setting only the image, the registry with its CA, and the
+/// taint.
 async fn install(cluster: &Kubernetes, registry: &Registry, ca: &Path) -> Result<()> {
     let name = registry.name.replace('.', "\\.");
     let trusted = format!("config.registries.{name}.ca_file=/etc/darter/config/registry-ca.crt");
@@ -212,7 +214,7 @@ async fn install(cluster: &Kubernetes, registry: &Registry, ca: &Path) -> Result
     rolled_out(cluster, "kube-system", "darter", 2).await
 }
 
-/// What the chart has said about a node's containerd.
+/// Returns the message of the chart's containerd init container on a node.
 async fn told(cluster: &Kubernetes, node: &str) -> Result<String> {
     let message = "jsonpath={.items[*].status.initContainerStatuses[?(@.name==\"containerd\")].state.terminated.message}";
     let on = format!("spec.nodeName={node}");
@@ -229,7 +231,7 @@ async fn told(cluster: &Kubernetes, node: &str) -> Result<String> {
     cluster.kubectl(&asked).args(["-o", message]).output().await
 }
 
-/// Has a pod with this image on both nodes at once. The registry sends it once.
+/// Starts a pod with this image on both nodes at once, and checks that the registry sends it once.
 async fn roll_out(
     cluster: &Kubernetes,
     registry: &mut Registry,
@@ -262,7 +264,7 @@ async fn roll_out(
     Ok(())
 }
 
-/// Waits until a DaemonSet runs as it was applied last, on so many nodes.
+/// Waits until the latest version of a DaemonSet runs on `nodes` nodes.
 async fn rolled_out(cluster: &Kubernetes, namespace: &str, name: &str, nodes: usize) -> Result<()> {
     let asked = [
         "-n",

@@ -1,4 +1,5 @@
-//! The conformance suite against docker-registry: directly, and by every way through an agent, with equal verdicts.
+//! Runs the conformance suite against docker-registry, directly and by every route through an
+//! agent, and expects equal verdicts.
 
 use std::path::Path;
 
@@ -12,12 +13,12 @@ use crate::lab::netns::Host;
 use crate::lab::registry::{Access, Registry};
 use crate::lab::world::World;
 
-/// What docker-registry 2.8 does otherwise than specified: it appends a chunk wherever that says it belongs, and answers 500
-/// to a layer that is kept elsewhere.
+/// Known violations of docker-registry 2.8: it appends a chunk regardless of its offset, and
+/// responds with 500 for a foreign layer.
 const KNOWN: [&str; 2] = ["blob-chunk-out-of-order", "foreign-layer"];
 
-/// Over HTTPS: through a tunnel that the agent ends, and from the agent as a mirror. The second one of each pushes to another
-/// repository what the agents hold already.
+/// HTTPS, through a hijacked tunnel and through the mirror. The second run of each pushes cached
+/// blobs to another repository.
 pub(super) async fn secure(world: &mut World) -> Result<String> {
     let registry = Registry::start(world, Access::Open).await?;
     let cluster = Cluster::start(world, registry.route(), 2, &Value::Null).await?;
@@ -59,7 +60,7 @@ pub(super) async fn secure(world: &mut World) -> Result<String> {
     summary(&own, "by CONNECT and from the mirror, cold and warm")
 }
 
-/// Over plain HTTP, where a proxy is given the whole URL.
+/// Plain HTTP, with absolute URLs to the proxy.
 pub(super) async fn plain(world: &mut World) -> Result<String> {
     let registry = Registry::start(world, Access::Plain).await?;
     let cluster = Cluster::start(world, registry.route(), 2, &Value::Null).await?;

@@ -1,4 +1,4 @@
-//! A cached private blob stays private: the cache gives nobody what the registry would refuse him.
+//! A cached private blob stays private: the cache serves nothing that the registry would refuse.
 
 use std::fs;
 
@@ -12,26 +12,26 @@ use crate::lab::registry::Access;
 use crate::lab::skopeo::{self, Credentials};
 use crate::lab::world::World;
 
-/// The largest answer that may be a refusal: the registry's own is some 100 bytes of JSON.
+/// Size limit for a refusal. The registry's own is about 100 bytes of JSON.
 const REFUSAL_MAX_BYTES: usize = 2048;
 
-/// How a client asks the agent for a blob.
+/// How a client reaches the agent.
 #[derive(Clone, Copy, Debug)]
 enum Door {
-    /// As an HTTPS proxy that is hijacked, like docker.
+    /// As a hijacking HTTPS proxy, like docker.
     Proxy,
     /// As a mirror, like containerd.
     Mirror,
 }
 
-/// What came back.
+/// A response.
 struct Answer {
     status: String,
     body: Vec<u8>,
 }
 
-/// Two agents hold a private image. Without or with wrong credentials neither gives a byte of it, by either door; with
-/// the right ones both do, without asking the registry for blob bytes.
+/// Two agents hold a private image. With missing or wrong credentials, neither serves a byte by
+/// either route. With the right ones, both serve it from the cache.
 pub(super) async fn credentials(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Password, 2, "private", &LAYERS_BYTES).await?;
     stage.pull(world, &stage.cluster.agents).await?;

@@ -1,4 +1,5 @@
-//! Kubernetes' way to containerd: its CRI plugin, with the configuration that containerd writes itself (`containerd config default`).
+//! Pulls through containerd's CRI plugin, as Kubernetes does, with the output of `containerd config
+//! default`.
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -10,8 +11,8 @@ use crate::lab::world::World;
 
 const LAYERS_BYTES: [usize; 2] = [8 << 20, 300 << 10];
 
-/// What `node configure` says is all that it takes for a pull to go through the agent. A pull past it fails, as containerd does not trust
-/// the registry's CA.
+/// The instructions from `node configure` suffice to route a pull through the agent. A pull that
+/// bypasses it fails, because containerd does not trust the registry's CA.
 pub(super) async fn cri(world: &mut World) -> Result<String> {
     let stage = Stage::set(world, Access::Open, 1, "configure-cri", &LAYERS_BYTES).await?;
     let agent = &stage.cluster.agents[0];
@@ -41,7 +42,8 @@ pub(super) async fn cri(world: &mut World) -> Result<String> {
     .to_owned())
 }
 
-/// Does what an operator is told to do to containerd's configuration, to the letter; false if that is nothing.
+/// Applies the printed instructions literally to containerd's configuration. Returns `false` if
+/// there are none.
 pub(super) fn follow(etc: &Etc, told: &str) -> Result<bool> {
     let Some((_, told)) = told.split_once("once: write ") else {
         return Ok(false);

@@ -1,4 +1,5 @@
-//! Many nodes with slow links that pull one image at the same moment, so that something can happen in the middle of it.
+//! A fixture of many nodes that pull one image at once, on links slow enough to inject a fault
+//! mid-pull.
 
 use std::time::{Duration, Instant};
 
@@ -15,50 +16,50 @@ use crate::lab::netns::limit_all;
 use crate::lab::origin::Origin;
 use crate::lab::world::World;
 
-/// Nodes of the usual crowd.
+/// The default number of nodes.
 pub(super) const NODES: usize = 10;
 
-/// Every link of it, in each direction, the origin's too: ten nodes at this rate are about what two cores can carry.
+/// The rate of every link, including the origin's. Two cores can run about ten nodes at this rate.
 pub(super) const MEGABITS: u32 = 100;
 
-/// The layers of noise of the usual image, which has 64 MiB with busybox: the largest first, for the middle of the pull to
-/// be in the middle of it.
+/// The default image's random layers, 64 MiB together with busybox. The largest comes first, so
+/// that it is in progress at the middle of the pull.
 pub(super) const LAYERS_BYTES: [usize; 4] = [(28 << 20) + 4321, 17 << 20, 10 << 20, 7 << 20];
 
-/// What a node has received when the pull is in its middle: a quarter of the image.
+/// The bytes received that mark the middle of a pull: a quarter of the image.
 const MIDDLE_BYTES: u64 = 16 << 20;
 
-/// How long until it has. Undisturbed and idle it takes 2 s.
+/// Time limit to reach the middle, which takes 2 s on an idle machine.
 const MIDDLE_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The longest that a client may be left without a byte. What is aimed at is 0.5 s after a death and 1 s beside a frozen
-/// node; this is for a machine of two cores that does other things as well.
+/// Limit on a client's wait for the next byte. The targets are 0.5 s after a death and 1 s with a
+/// frozen node, but this allows for a busy two-core machine.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
-/// The pull that nothing happened to, measured once per run of the lab.
+/// The undisturbed baseline, measured once per lab run.
 static CALM: OnceCell<Served> = OnceCell::const_new();
 
-/// Agents, clients and an origin behind links that are limited.
+/// Agents, clients and an origin on rate-limited links.
 pub(super) struct Crowd {
     pub(super) cluster: Cluster,
     pub(super) origin: Origin,
-    /// What each node had received before the pull that matters.
+    /// Each node's received bytes before the measured pull.
     received_before: Vec<u64>,
 }
 
-/// How clients were served.
+/// The timings that clients observed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Served {
     /// The slowest client's time.
     pub(super) took: Duration,
     /// The longest wait for a first byte.
     first_byte: Duration,
-    /// The longest wait within a response: of half of them, of all but a hundredth, and of any.
+    /// The longest stall within a response: median, 99th percentile and maximum.
     stalls: [Duration; 3],
 }
 
 impl Crowd {
-    /// Nodes with links of `megabits`, and an origin with all images of one layout.
+    /// Starts nodes with links of `megabits` and an origin that serves all images of one layout.
     pub(super) async fn gather(
         world: &mut World,
         nodes: usize,
@@ -75,8 +76,8 @@ impl Crowd {
         })
     }
 
-    /// The usual crowd and its image, which nobody has pulled. Before, if that is not known yet, it is measured how a pull
-    /// goes that nothing happens to.
+    /// Starts the default nodes and returns them with a cold image. Measures the undisturbed
+    /// baseline first, if it is not known yet.
     pub(super) async fn usual(world: &mut World, greeting: &str) -> Result<(Self, Image)> {
         let layout = world.directory("image")?;
         let calm = Image::build(&layout, "calm", &LAYERS_BYTES)?;
@@ -96,14 +97,14 @@ impl Crowd {
         Served::of(&pulls, |_| true)
     }
 
-    /// A client on every node begins to pull.
+    /// Starts a client on every node.
     pub(super) fn pull(&self, image: &Image) -> Result<Pulls> {
         let clients = self.cluster.agents.iter().enumerate();
         let clients = clients.map(|(node, agent)| Ok((node, agent.client(&image.manifest)?)));
         Pulls::begin(clients.collect::<Result<_>>()?, Some(image))
     }
 
-    /// Blob bytes that a node has received from anywhere since it was started.
+    /// Returns the blob bytes that a node has received from all sources since it started.
     pub(super) async fn received(&self, node: usize) -> Result<u64> {
         let metrics = self
             .cluster
@@ -115,7 +116,7 @@ impl Crowd {
         Ok(metrics.bytes_from_peers() + metrics.bytes_from_registry())
     }
 
-    /// Waits until a node has received so much more than `before`.
+    /// Waits until a node has received `bytes` more than `before`.
     pub(super) async fn wait_for_bytes(&self, node: usize, before: u64, bytes: u64) -> Result<()> {
         let there = || async {
             self.received(node)
@@ -130,8 +131,8 @@ impl Crowd {
         .await
     }
 
-    /// Waits until a node is in the middle of its pull, and returns which share of the image the origin has sent by then.
-    /// An error if it had nothing of the largest layer left to send: then it is too late for trouble.
+    /// Waits until a node is mid-pull and returns the share of the image that the origin has sent.
+    /// Fails if the origin has sent all of the largest layer, which is too late for a fault.
     pub(super) async fn wait_for_middle(&self, node: usize, image: &Image) -> Result<f64> {
         self.wait_for_bytes(node, self.received_before[node], MIDDLE_BYTES)
             .await?;
@@ -144,12 +145,13 @@ impl Crowd {
         Ok(self.origin.covered(&image.blobs).await?.distinct_bytes as f64 / image.bytes() as f64)
     }
 
-    /// Blob bytes that the origin sent over those that the image has.
+    /// Returns the origin's traffic in copies of the image.
     pub(super) async fn origin_share(&self, image: &Image) -> Result<f64> {
         Ok(self.origin.covered(&image.blobs).await?.sent_bytes as f64 / image.bytes() as f64)
     }
 
-    /// Checks what the origin sent of `image`, and how the clients of `whose` were served, all of whom have finished.
+    /// Checks the origin's traffic for `image` and the stalls of the finished clients that `whose`
+    /// selects.
     pub(super) async fn judge(
         &self,
         pulls: &Pulls,
@@ -177,7 +179,7 @@ impl Crowd {
 }
 
 impl Served {
-    /// The clients of `whose`, of those that have finished.
+    /// Summarises the finished clients that `whose` selects.
     pub(super) fn of(pulls: &Pulls, whose: impl Fn(usize) -> bool) -> Result<Self> {
         let finished = pulls.finished(whose);
         let responses: Vec<&Received> = finished.iter().flat_map(|pulled| &pulled.blobs).collect();
@@ -217,7 +219,7 @@ impl std::fmt::Display for Served {
     }
 }
 
-/// Time since, for things that are to last.
+/// Sleeps until `passed` after `since`.
 pub(super) async fn until(since: Instant, passed: Duration) {
     tokio::time::sleep_until((since + passed).into()).await;
 }

@@ -1,4 +1,4 @@
-//! No peer can be reached at all: everybody is served by the registry, through the same agents.
+//! All peers are unreachable, so each agent serves its clients from the registry.
 
 use std::time::{Duration, Instant};
 
@@ -12,19 +12,19 @@ use crate::lab::command::wait_for;
 use crate::lab::registry::Access;
 use crate::lab::world::World;
 
-/// Nodes that pull.
 const NODES: usize = 3;
 
-/// Slow enough for a pull to be disturbed in its middle.
+/// Slow enough to interrupt a pull.
 const REGISTRY_MEGABITS: u32 = 200;
 
-/// How far the nodes are when the network between them goes.
+/// Peer traffic before the network between the agents fails.
 const PEER_BYTES_BEFORE: u64 = 4 << 20;
 
-/// How long the first bytes may take.
+/// Time limit for the first bytes.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
-/// The network between the agents goes before they pull, so that each still believes in the others.
+/// The network between the agents fails before the pull, while they still list each other as
+/// members.
 pub(super) async fn before(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, NODES, "before", &LAYERS_BYTES).await?;
     let sent = stage.registry.blob_bytes().await?;
@@ -49,7 +49,7 @@ pub(super) async fn before(world: &mut World) -> Result<String> {
     ))
 }
 
-/// The network between the agents goes while pieces travel over it.
+/// The network between the agents fails while pieces are in transit.
 pub(super) async fn during(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, NODES, "during", &LAYERS_BYTES).await?;
     stage.registry.host.limit_egress(REGISTRY_MEGABITS).await?;

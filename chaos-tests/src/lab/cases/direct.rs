@@ -1,4 +1,4 @@
-//! The lab itself: three kinds of clients pull without any agent, and the oracle must notice.
+//! Tests the lab itself: three kinds of client pull without an agent, and the oracle must notice.
 
 use std::time::{Duration, Instant};
 
@@ -14,16 +14,16 @@ use crate::lab::runtime::Runtime as _;
 use crate::lab::skopeo::{self, Credentials};
 use crate::lab::world::World;
 
-/// A rate at which the pull of one image visibly takes its time.
+/// A rate at which a pull takes measurably long.
 const SLOW_MEGABITS: u32 = 400;
 
-/// The least time that one image can take at that rate. Its queue's burst of 256 KiB is nothing beside it.
+/// Returns the minimum time for an image at that rate. The queue's 256 KiB burst is negligible.
 fn slowest(bytes: u64) -> Duration {
     Duration::from_secs_f64(bytes as f64 * 8.0 / 1e6 / f64::from(SLOW_MEGABITS))
 }
 
-/// Direct pulls work, each is counted as exactly one image, and the oracle refuses them as a swarm's work. A link that
-/// is limited is slow, and one that is cut carries nothing.
+/// Each direct pull counts as exactly one image, and the oracle rejects the result. A limited link
+/// is slow, and a cut link carries nothing.
 pub(super) async fn direct(world: &mut World) -> Result<String> {
     let mut registry = Registry::start(world, Access::Open).await?;
     let hosts = world.hosts(3).await?;

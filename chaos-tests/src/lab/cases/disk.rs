@@ -1,4 +1,5 @@
-//! A disk that takes nothing for a while: what is on it still goes to other members, and its own clients lose nothing.
+//! A disk stalls on writes. The agent keeps uploading cached blobs, and its own clients lose
+//! nothing.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,20 +18,20 @@ use crate::lab::world::World;
 
 pub(super) const TOOLS: &[&str] = &["mkfs.ext4", "mount", "umount", "fsfreeze"];
 
-/// One layer that is to get there meanwhile, and a smaller one that is on the disk before.
+/// A layer that is pulled during the stall, and a smaller one that is cached before.
 const LAYERS_BYTES: [usize; 2] = [(160 << 20) + 3, (96 << 20) + 1];
 
 const DISK_BYTES: u64 = 1 << 30;
 
-/// How long it takes nothing.
+/// The duration of the stall.
 const STALL: Duration = Duration::from_secs(8);
 
-/// By when the other node has to have the layer that is there: well before the disk goes on.
+/// Time limit for the other node to fetch the cached layer, well before the stall ends.
 const UPLOAD_MAX: Duration = Duration::from_secs(5);
 
 const PULL_DEADLINE: Duration = Duration::from_secs(60);
 
-/// What the agent may take on top while nothing can be written.
+/// Limit on the agent's extra memory during the stall.
 const MEMORY_MAX: u64 = 192 << 20;
 
 pub(super) async fn stalls(world: &mut World) -> Result<String> {
@@ -104,7 +105,7 @@ pub(super) async fn stalls(world: &mut World) -> Result<String> {
     ))
 }
 
-/// A file system of its own, which can be made to take nothing.
+/// A separate file system that can be frozen.
 struct Disk {
     at: PathBuf,
 }
@@ -139,7 +140,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Where a case has failed, whoever writes there would wait for ever.
+        // After a failed case, writers would otherwise block forever.
         for (program, how) in [("fsfreeze", "--unfreeze"), ("umount", "--lazy")] {
             let _ = std::process::Command::new(program)
                 .arg(how)

@@ -1,4 +1,4 @@
-//! Members that find each other through a DNS server, dnsmasq, whose records change while agents run.
+//! Discovery through dnsmasq, with records that change while the agents run.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -14,26 +14,27 @@ use crate::lab::daemon::Daemon;
 use crate::lab::netns::Host;
 use crate::lab::world::World;
 
-/// How long the records live, in seconds.
+/// The TTL of the records, in seconds.
 const TTL: u64 = 2;
 
-/// What is promised: a change is acted on so long after the records of before have run out.
+/// The promised time to act on a change after the old records expire.
 const ACTED_ON: Duration = Duration::from_secs(1);
 
-/// How long the server may take to answer.
+/// Time limit for the server to respond.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How long agents may take to find a server that was not there when they started: they ask every 5 s at most.
+/// Time limit to find a server that was down at the agents' start. They retry at intervals of up to
+/// 5 s.
 const FOUND_DEADLINE: Duration = Duration::from_secs(20);
 
-/// A service, with SRV records, and a name that has only addresses.
+/// A service with SRV records, and a name with only address records.
 const SERVICE: &str = "darter.lab";
 const NAME: &str = "seeds.lab";
 
-/// An address of the lab's network that no host has.
+/// An unused address in the lab's network.
 const NOBODY: &str = "10.77.0.250";
 
-/// The server, and the files that it serves from.
+/// The DNS server and its files.
 struct Server<'a> {
     world: &'a World,
     host: Host,
@@ -41,7 +42,8 @@ struct Server<'a> {
 }
 
 impl<'a> Server<'a> {
-    /// Says where the service is; dnsmasq reads that only as it starts.
+    /// Points the service at `address`. This restarts dnsmasq, which reads its configuration only
+    /// once.
     async fn serve(&mut self, address: &str) -> Result<()> {
         if let Some(daemon) = self.daemon.take() {
             daemon.stop().await?;
@@ -71,7 +73,7 @@ impl<'a> Server<'a> {
         Ok(())
     }
 
-    /// Says where the name is; dnsmasq reads that again when told to.
+    /// Points the name at `address`. dnsmasq rereads the hosts file on SIGHUP.
     fn name(&self, address: &str) -> Result<()> {
         fs::write(
             self.world.directory("dnsmasq")?.join("hosts"),
@@ -83,7 +85,8 @@ impl<'a> Server<'a> {
     }
 }
 
-/// Two agents look for the others by SRV, one by addresses; the records lead nowhere at first, then to the first agent.
+/// Two agents use SRV records and one uses address records. The records point nowhere at first,
+/// then to the first agent.
 pub(super) async fn dns(world: &mut World) -> Result<String> {
     let name_server = world.host("dns").await?;
     let hosts = world.hosts(3).await?;
@@ -94,7 +97,7 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
         let dns = json!({"name": name, "servers": [name_server.address.to_string()]});
         let config = json!({"secret_file": secret, "discovery": [{"dns": dns}]});
         let mut agent = Agent::install(world, host, NO_REGISTRY, &config).await?;
-        // Each is ready although nobody answers.
+        // Each becomes ready although the server is not up yet.
         agent.resume().await?;
         cluster.agents.push(agent);
     }
@@ -125,7 +128,7 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
         "joined after {by_address:?} and {by_service:?}"
     );
 
-    // What was found outlives the server.
+    // Discovered seeds outlive the server.
     if let Some(daemon) = server.daemon.take() {
         daemon.stop().await?;
     }
@@ -145,7 +148,7 @@ pub(super) async fn dns(world: &mut World) -> Result<String> {
     ))
 }
 
-/// Waits until an agent has found so many seeds.
+/// Waits until an agent has found `count` seeds.
 async fn seeds(agent: &Agent, count: u64, deadline: Duration) -> Result<()> {
     let found = || async {
         agent
@@ -161,7 +164,7 @@ async fn seeds(agent: &Agent, count: u64, deadline: Duration) -> Result<()> {
     .await
 }
 
-/// Waits until an agent counts so many members; gives the time since `start`.
+/// Waits until an agent counts `count` members, and returns the time since `start`.
 async fn members(agent: &Agent, count: u64, start: Instant) -> Result<Duration> {
     let joined = || async {
         agent

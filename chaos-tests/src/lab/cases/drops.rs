@@ -1,4 +1,4 @@
-//! A network that loses some of all gossip: nobody may be taken for dead who is not.
+//! Lossy gossip must not get a live member declared dead.
 
 use std::time::{Duration, Instant};
 
@@ -12,27 +12,27 @@ use crate::lab::netns::Host;
 use crate::lab::watch::Watch;
 use crate::lab::world::World;
 
-/// Agents.
 const NODES: usize = 30;
 
-/// Of a hundred datagrams, those that are lost.
+/// The percentage of datagrams to drop.
 const LOST_PERCENT: u8 = 10;
 
-/// How far the share that was really lost may be from that. Of a hundred thousand datagrams, chance makes it a tenth; this
-/// only tells losing from not losing.
+/// Tolerance for the measured loss. Chance accounts for a tenth of a point over 100,000 datagrams,
+/// so this only checks that the rule works.
 const LOST_PERCENT_OFF: f64 = 1.0;
 
-/// For this long: foca's own settings for a LAN take some living members for dead in ten minutes of it.
+/// The duration. With foca's LAN settings, some live members are declared dead within ten minutes.
 const LOSSY: Duration = Duration::from_secs(600);
 
-/// How often it is looked meanwhile, so that a failure does not take ten minutes. The counter forgets nothing in between.
+/// The polling interval, so that a failure shows early. The counter misses nothing between polls.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long until all know all in the end: a round of anti-entropy, in which each asks another one, and as much again.
+/// Time limit for full membership at the end: twice a round of anti-entropy, in which each member
+/// queries another.
 const KNOWN_MAX: Duration = Duration::from_secs(20);
 
-/// Thirty agents lose a tenth of what they hear of each other, for ten minutes; none of them takes another off its list, even
-/// for a moment.
+/// Thirty agents lose a tenth of their gossip for ten minutes. None of them drops a member, even
+/// briefly.
 pub(super) async fn drops(world: &mut World) -> Result<String> {
     let watch = Watch::new(world).await?;
     let cluster = Cluster::start(world, NO_REGISTRY, NODES, &Watch::config()).await?;

@@ -1,5 +1,5 @@
-//! Fifty agents on one machine: they meet, one dies and comes back, the network falls in two and heals. Nobody
-//! pulls anything.
+//! Membership with fifty agents and no pulls: cold start, a death, a return, a partition and its
+//! healing.
 
 use std::time::{Duration, Instant};
 
@@ -10,40 +10,40 @@ use crate::lab::command::wait_for;
 use crate::lab::watch::Watch;
 use crate::lab::world::World;
 
-/// Agents.
 const NODES: usize = 50;
 
-/// The one that is killed: neither the seed nor next to it.
+/// The agent to kill, neither the seed nor next to it.
 const VICTIM: usize = 25;
 
-/// How long until all processes have their gossip socket: two cores start fifty at once, and may have other work.
+/// Time limit for all gossip sockets to open. Two cores start fifty processes at once, possibly
+/// under other load.
 const LISTENING_DEADLINE: Duration = Duration::from_secs(60);
 
-/// What is promised: all know all so long after the last of them has its gossip socket.
+/// The promised time to full membership after the last gossip socket opens.
 const COLD_START_MAX: Duration = Duration::from_secs(3);
 
-/// What is promised: everybody knows of a death so long after it.
+/// The promised time for all members to learn of a death.
 const DEATH_KNOWN_MAX: Duration = Duration::from_secs(12);
 
-/// A process that is started again knocks at those that it knew; it has its own start to do before.
+/// Time limit for a restarted process to start up and contact the members that it knew.
 const RETURN_MAX: Duration = Duration::from_secs(12);
 
-/// How long the network stays split at the most. Each half has declared the other dead within a few probes of every
-/// member, one a second, and the five seconds in which a suspicion may be refuted.
+/// Time limit for the halves to declare each other dead. That takes a few probes per member, one a
+/// second, plus the five seconds to refute a suspicion.
 const SPLIT_MAX: Duration = Duration::from_secs(90);
 
-/// What is promised: all know all so long after the network is whole again.
+/// The promised time to full membership after the partition heals.
 const HEALED_MAX: Duration = Duration::from_secs(30);
 
-/// They meet, lose one, part and meet again. See the constants for what is promised.
+/// Runs all phases. The constants state the promises.
 pub(super) async fn fifty(world: &mut World) -> Result<String> {
     let watch = Watch::new(world).await?;
     let hosts = world.hosts(NODES).await?;
     let mut cluster = Cluster::install(world, &hosts, NO_REGISTRY, &Watch::config()).await?;
 
-    // What is promised counts from the moment in which the last process has its gossip socket, by when the first ones may have
-    // met: how long fifty processes take to start is this machine's doing. The sockets are looked at twenty times a second, the
-    // members as fast as fifty agents answer one after the other.
+    // The clock starts when the last gossip socket opens, because process start time depends on the
+    // machine. The first agents may have met by then. Sockets are polled twenty times a second,
+    // members as fast as fifty agents respond in sequence.
     let since = Instant::now();
     for agent in &mut cluster.agents {
         agent.launch()?;
@@ -80,7 +80,7 @@ pub(super) async fn fifty(world: &mut World) -> Result<String> {
         .members(&cluster.agents, NODES / 2, since, SPLIT_MAX)
         .await
         .context("the split")?;
-    // The healing counts from before the first rule is removed.
+    // Start the clock before the first firewall rule is removed.
     let since = Instant::now();
     cluster.reunite().await?;
     let healed = watch

@@ -1,4 +1,4 @@
-//! Files that are no images, by the clients that people have: pip behind `HTTP_PROXY`, and dfget in a script.
+//! Plain files with real clients: pip behind `HTTP_PROXY`, and dfget in a script.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,10 +21,10 @@ use crate::lab::world::World;
 /// The port of the file server.
 const PORT: u16 = 8000;
 
-/// What a source may send, over the file.
+/// Limit on the source's traffic, in copies of the file.
 const SHARE_MAX: f64 = 1.02;
 
-/// What makes a zip file a wheel (PyPA's specification of binary distributions).
+/// The metadata that makes a zip file a wheel (PyPA's binary distribution format).
 const WHEEL: [(&str, &str); 3] = [
     (
         "METADATA",
@@ -37,10 +37,10 @@ const WHEEL: [(&str, &str); 3] = [
     ("RECORD", ""),
 ];
 
-/// What pip may take: it checks the wheel by itself.
+/// Time limit for pip, which checks the wheel itself.
 const PIP_DEADLINE: Duration = Duration::from_secs(180);
 
-/// A web server on a host of its own.
+/// A web server on its own host.
 struct Source {
     host: Host,
     name: String,
@@ -49,7 +49,7 @@ struct Source {
 }
 
 impl Source {
-    /// `program` serves `dir` in the foreground.
+    /// Starts `program`, which must serve `dir` in the foreground.
     async fn start(world: &mut World, program: &str, args: &[&str]) -> Result<Self> {
         let host = world.host("source").await?;
         let dir = world.directory("source")?;
@@ -74,7 +74,7 @@ impl Source {
             .arg(format!("http://{}/", self.name))
     }
 
-    /// Agents that may ask it, and send through the swarm what `regex` names.
+    /// Starts agents that may use this source and send URLs matching `regex` through the swarm.
     async fn cluster(&self, world: &mut World, nodes: usize, regex: &str) -> Result<Cluster> {
         let route = Route {
             name: &self.name,
@@ -85,7 +85,7 @@ impl Source {
     }
 }
 
-/// Bytes that all agents have read from sources, over the file's.
+/// Returns the bytes that all agents have read from sources, in copies of the file.
 async fn share(cluster: &Cluster, bytes: usize) -> Result<f64> {
     let metrics = cluster.metrics().await?;
     Ok(metrics
@@ -95,7 +95,8 @@ async fn share(cluster: &Cluster, bytes: usize) -> Result<f64> {
         / bytes as f64)
 }
 
-/// All hosts run what `get` says at the same moment, each for a folder of its own. Gives the folders and the seconds.
+/// Runs `get` on all hosts at once, each in its own directory. Returns the directories and the
+/// seconds taken.
 pub(super) async fn all_get(
     world: &World,
     cluster: &Cluster,
@@ -116,7 +117,7 @@ pub(super) async fn all_get(
     Ok((folders, begin.elapsed().as_secs_f64()))
 }
 
-/// Checks that each folder has a file like this one.
+/// Checks that each directory has a copy of `file`.
 pub(super) fn compare(file: &Path, folders: &[PathBuf]) -> Result<()> {
     let (right, name) = (
         fs::read(file)?,
@@ -150,7 +151,8 @@ async fn write_wheel(parts: &Path, bytes: usize, wheel: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Five hosts install the same package from a local index that knows no ranges. pip is told of the proxy and of nothing else.
+/// Five hosts download one package from a local index without range support. pip only gets the
+/// proxy setting.
 pub(super) async fn packages(world: &mut World) -> Result<String> {
     const BYTES: usize = 64 << 20;
     let source = Source::start(
@@ -201,19 +203,19 @@ pub(super) async fn packages(world: &mut World) -> Result<String> {
     Ok(figures)
 }
 
-/// Hosts that want a large file, and the rate of their links and the source's.
+/// The number of hosts, and the rate of their links and the source's.
 const NODES: usize = 10;
 const MEGABITS: u32 = 100;
 
-/// How long one of them may take.
+/// Time limit for one download.
 const GET_DEADLINE: Duration = Duration::from_secs(300);
 
-/// Ten hosts run dfget on one file at once. Then one of them is killed at half, and called again.
+/// Ten hosts run dfget on one file at once. Then one dfget is killed halfway and restarted.
 pub(super) async fn dfget(world: &mut World) -> Result<String> {
     const BYTES: usize = 256 << 20;
-    /// What the last host may take, over the bound.
+    /// Limit on the last host's time, as a multiple of the bound.
     const LATE_MAX: f64 = 1.2;
-    /// What may come once more after a kill at half.
+    /// Limit on the share of the file that is refetched after the kill.
     const AGAIN_MAX: f64 = 0.6;
     let source = Source::start(
         world,
@@ -270,10 +272,10 @@ pub(super) async fn dfget(world: &mut World) -> Result<String> {
     Ok(figures)
 }
 
-/// Ten hosts want a file whose source does not say how long it is.
+/// Ten hosts download a file whose source sends no length.
 pub(super) async fn unmeasured(world: &mut World) -> Result<String> {
     const BYTES: usize = 128 << 20;
-    /// What the last host may take, over the bound.
+    /// Limit on the last host's time, as a multiple of the bound.
     const LATE_MAX: f64 = 2.0;
     let image = Image::of_noise(&world.directory("image")?, "unmeasured", &[BYTES])?;
     let (origin, file) = (Origin::start(world, &image).await?, image.largest()?);

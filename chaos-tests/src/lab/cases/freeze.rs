@@ -1,4 +1,4 @@
-//! Agents that stop for a while and come back, with all their connections and everything they believed.
+//! Agents freeze for a while and then resume with their old connections and state.
 
 use std::time::{Duration, Instant};
 
@@ -8,16 +8,17 @@ use super::crowd::{Crowd, NODES, until};
 use crate::lab::client::all_but;
 use crate::lab::world::World;
 
-/// For this long at least: long enough for them to be declared dead, and to find that out.
+/// The minimum freeze, long enough for the agents to be declared dead and to find that out.
 const FROZEN: Duration = Duration::from_secs(20);
 
-/// What the origin may send, over the image. More than beside a killed agent: the kernel of a frozen one goes on taking in
-/// what was asked of the registry, as much as its receive buffers hold, and others have to fetch that again. Seen in 8
-/// runs: 1.02 to 1.10 before the thaw and 1.02 to 1.13 after it; in one with 1.116, pieces that two agents wrote were 0.03.
+/// Limit on the origin's traffic, in copies of the image. It is higher than for a kill, because a
+/// frozen agent's kernel keeps filling its receive buffers with bytes that others must refetch.
+/// Eight runs gave 1.02 to 1.10 before the thaw and 1.02 to 1.13 after it. In one with 1.116,
+/// pieces that two agents wrote made up 0.03.
 const ORIGIN_SHARE_MAX: f64 = 1.20;
 
-/// Three of ten agents freeze, among them the home of the largest layer. All other clients finish meanwhile, their own
-/// wait and finish afterwards.
+/// Three of ten agents freeze, including the home of the largest layer. The other clients finish
+/// during the freeze, and theirs finish after it.
 pub(super) async fn freeze(world: &mut World) -> Result<String> {
     let (crowd, image) = Crowd::usual(world, "freeze").await?;
     let home = *crowd

@@ -1,4 +1,4 @@
-//! A hundred agents that nobody asks for anything: what they take all the same.
+//! The resource use of a hundred idle agents.
 
 use std::time::Duration;
 
@@ -14,17 +14,17 @@ use crate::lab::world::World;
 
 const NODES: usize = 100;
 
-/// How long they may go on after they have met: their news has to reach everybody.
+/// Time for gossip to spread after the agents have met.
 const SETTLING: Duration = Duration::from_secs(20);
 
 const WATCHED: Duration = Duration::from_secs(60);
 
-/// What is promised of each: the share of a core, resident bytes, and bytes a second.
+/// The promised limits per agent: share of a core, resident bytes and bytes per second.
 const CORE_MAX: f64 = 0.002;
 const MEMORY_MAX: u64 = 30 << 20;
 const BYTES_MAX: f64 = 1000.0;
 
-/// What all of them have used so far.
+/// The total resource use so far.
 struct Used {
     at: Instant,
     seconds: f64,

@@ -1,4 +1,4 @@
-//! An image that no registry ever had: it is imported into the containerd of one host, and the others pull it.
+//! An image that was never in a registry: one host's containerd imports it, and the others pull it.
 
 use std::time::Duration;
 
@@ -98,7 +98,7 @@ pub(super) async fn imported(world: &mut World) -> Result<String> {
     Ok("containerd pulled an import beside a registry that lacks it; containerd, docker and skopeo a later one without any".to_owned())
 }
 
-/// Whether `darter images` has this text.
+/// Returns whether the output of `darter images` contains `text`.
 async fn lists(agent: &Agent, text: &str) -> bool {
     agent
         .host

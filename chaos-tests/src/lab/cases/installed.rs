@@ -1,4 +1,5 @@
-//! The program as people have it who take no sources along: installed with cargo from a repository, and run in an empty folder.
+//! Installs darter with cargo from a repository and runs it in an empty directory, without the
+//! sources.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,12 +13,12 @@ use crate::lab::world::World;
 /// The repository that this program was built from.
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// Only the project's own crates are compiled, as the others were for the lab.
+/// Only the project's own crates are compiled, since the lab's build has the dependencies.
 const BUILD_DEADLINE: Duration = Duration::from_secs(1200);
 
 const DEMO_DEADLINE: Duration = Duration::from_secs(120);
 
-/// The last line of the demo.
+/// The last line of the demo's output.
 #[derive(Deserialize)]
 struct Report {
     registry_over_image: f64,
@@ -58,7 +59,7 @@ pub(super) async fn installed(world: &mut World) -> Result<String> {
     ))
 }
 
-/// Runs `darter`'s demo, and says how many copies of the image its registry sent.
+/// Runs the demo and returns the number of image copies that its registry sent.
 pub(super) async fn demo(darter: Run) -> Result<f64> {
     let said = darter
         .args(["demo", "--size", "24MiB", "--json"])

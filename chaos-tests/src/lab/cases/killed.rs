@@ -10,16 +10,17 @@ use crate::lab::command::wait_for;
 use crate::lab::registry::Access;
 use crate::lab::world::World;
 
-/// Slow enough for a pull of 70 MiB by two to be disturbed in its middle.
+/// Slow enough to interrupt two nodes that pull 70 MiB.
 const SERVING_MEGABITS: u32 = 200;
 
-/// When the serving peer dies: several pieces into the pull, and far from its end.
+/// Bytes that the peer sends before it dies: several pieces, but far from all.
 const SENT_BEFORE_DEATH_BYTES: u64 = 8 << 20;
 
-/// How long the first bytes may take.
+/// Time limit for the first bytes.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
-/// The only holder of an image is killed while two others pull from it: both finish, with every byte right.
+/// The only holder of an image is killed while two others pull from it. Both finish with the right
+/// bytes.
 pub(super) async fn peer_killed(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, 3, "killed", &LAYERS_BYTES).await?;
     stage.pull(world, &stage.cluster.agents[..1]).await?;

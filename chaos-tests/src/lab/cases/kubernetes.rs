@@ -13,20 +13,20 @@ use crate::lab::command::wait_for;
 use crate::lab::kubernetes::Kubernetes;
 use crate::lab::world::World;
 
-/// Endpoints of a large cluster. The controller puts up to a hundred into a slice.
+/// The endpoints of a large cluster. The controller puts up to a hundred into a slice.
 const ENDPOINTS: usize = 1000;
 const SLICE: usize = 100;
 
-/// What an agent uses of one source.
+/// The number of addresses that an agent uses from one source.
 const USED: usize = 256;
 
-/// What is promised for a change while an agent is alone, and as much again for a busy machine.
+/// Twice the promised time for a lone agent to act on a change, to allow for a busy machine.
 const ACTED_ON: Duration = Duration::from_secs(4);
 
-/// How long an agent may need to find a server that was away: it asks every 30 s then.
+/// Time limit to reconnect to a server that was down. The agent then retries every 30 s.
 const BACK: Duration = Duration::from_secs(40);
 
-/// A family of addresses that no host of the lab has.
+/// An address family. The generated addresses belong to no host of the lab.
 #[derive(Clone, Copy)]
 enum Family {
     V4,
@@ -42,7 +42,7 @@ impl Family {
     }
 }
 
-/// What the controller makes of that many agents: slices of the service.
+/// Builds the service's endpoint slices as the controller would for that many agents.
 fn slices(family: Family, endpoints: usize) -> Vec<Value> {
     let kind = if matches!(family, Family::V4) {
         "IPv4"
@@ -68,7 +68,7 @@ fn slice(name: &str, kind: &str, addresses: &[String]) -> Value {
     })
 }
 
-/// The members that an agent knows of, and the addresses that discovery names and where nobody is.
+/// Returns an agent's known members, and the discovered addresses that do not respond.
 async fn shown(agent: &Agent) -> Result<Vec<Value>> {
     let url = format!("http://127.0.0.1:{ADMIN_PORT}/api/v1/members");
     Ok(serde_json::from_str(
@@ -81,7 +81,7 @@ async fn shown(agent: &Agent) -> Result<Vec<Value>> {
     )?)
 }
 
-/// Waits until discovery has found exactly these, none of which answers.
+/// Waits until discovery has found exactly these addresses, none of which responds.
 async fn finds(agent: &Agent, expected: &[String], within: Duration) -> Result<()> {
     let expected = expected.iter().map(String::as_str).collect::<BTreeSet<_>>();
     let found = || async {
@@ -104,7 +104,7 @@ async fn finds(agent: &Agent, expected: &[String], within: Duration) -> Result<(
     .await
 }
 
-/// An agent on a host of its own, which finds others by `source` and stands where the Kubernetes node `node` does.
+/// Starts an agent on its own host, with discovery from `source`, as the Kubernetes node `node`.
 async fn agent(world: &mut World, node: &str, secret: &Path, source: Value) -> Result<Agent> {
     let host = world.host(node).await?;
     let config = json!({"secret_file": secret, "discovery": [source]});
@@ -126,7 +126,7 @@ pub(super) async fn kubernetes(world: &mut World) -> Result<String> {
         .await?;
     let all = |family: Family, count| (0..count).map(|at| family.address(at)).collect::<Vec<_>>();
 
-    // With the rights and the credentials that a pod has.
+    // Use the permissions and credentials of a pod.
     let secret = secret(world).await?;
     let source = json!({"service": "darter", "kubeconfig": cluster.account("agent").await?});
     let watching = agent(world, "n1", &secret, json!({"kubernetes": source})).await?;
@@ -139,7 +139,8 @@ pub(super) async fn kubernetes(world: &mut World) -> Result<String> {
     cluster.apply(&slices(Family::V4, 5)).await?;
     finds(&watching, &all(Family::V4, 5), ACTED_ON).await?;
 
-    // All at once: a change that no watch tells, a server without the history since, and an account whose old tokens are void.
+    // Three faults at once: a change that the watch misses, a server that has lost its history, and
+    // revoked tokens.
     cluster.kill().await?;
     watching.freeze(true)?;
     cluster.resume().await?;
@@ -154,7 +155,7 @@ pub(super) async fn kubernetes(world: &mut World) -> Result<String> {
     cluster.apply(&slices(Family::V4, 3)).await?;
     finds(&watching, &all(Family::V4, 3), ACTED_ON).await?;
 
-    // The same members by name: more than fit into an answer with their ports, and of the other family.
+    // The same members through DNS: more than fit into a response with their ports, then IPv6.
     let dns = cluster.dns(world)?;
     let name = json!({"name": "darter.kube-system.svc.cluster.local", "servers": [servers.address.to_string()]});
     let asking = agent(world, "n2", &secret, json!({"dns": name})).await?;
@@ -165,7 +166,8 @@ pub(super) async fn kubernetes(world: &mut World) -> Result<String> {
     cluster.apply(&slices(Family::V6, ENDPOINTS)).await?;
     finds(&asking, &all(Family::V6, USED), BACK).await?;
 
-    // And then they are there. Alone, since who has to look among hundreds where nobody is may take minutes.
+    // Finally list the real agents. They are listed alone, because finding them among hundreds of
+    // dead addresses may take minutes.
     cluster.delete(&["endpointslices", "--all"]).await?;
     let hosts = [&watching, &asking].map(|agent| agent.host.address.to_string());
     cluster

@@ -1,4 +1,4 @@
-//! Each piece leaves the registry once; when a fetcher dies, what it had been lent goes to another.
+//! The registry sends each piece once, and a dead fetcher's lease moves to another agent.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,33 +13,33 @@ use crate::lab::image::Image;
 use crate::lab::origin::{Coverage, Origin};
 use crate::lab::world::World;
 
-/// Nodes that pull at the same moment.
+/// Nodes that pull at the same time.
 const NODES: usize = 5;
 
-/// The layer: some seconds at the origin's rate.
+/// The layer size, a few seconds at the origin's rate.
 const LAYER_BYTES: usize = (96 << 20) + 4321;
 
-/// The origin's rate, so that there is a middle to be killed in.
+/// The origin's rate, slow enough to kill a fetcher mid-pull.
 const ORIGIN_MEGABITS: u32 = 200;
 
-/// Set rather than chosen by the agents, since the case counts by it.
+/// Set explicitly, because the case counts pieces.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// When a fetcher is killed: once it has fetched this much, far from its share of the layer.
+/// Bytes that a fetcher fetches before it is killed, far below its share of the layer.
 const FETCHED_BEFORE_DEATH_BYTES: u64 = 4 << 20;
 
-/// Pieces that may have to be fetched again because of one dead fetcher: two that it had and not passed on, the one
-/// under way, and one that its death caught between two peers.
+/// Pieces that may be refetched for one dead fetcher: two that it had not passed on, one in
+/// progress and one in transit to a peer.
 const LOST_PIECES_MAX: usize = 4;
 
-/// How long until a fetcher has fetched that much.
+/// Time limit for a fetcher to fetch that much.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long the pull may take. Undisturbed it takes 4 s; a lapsed lease costs some seconds more.
+/// Time limit for the pull. It takes 4 s undisturbed, and an expired lease adds a few seconds.
 const PULL_DEADLINE: Duration = Duration::from_secs(90);
 
-/// Five nodes pull, the busiest fetcher that is not the layer's home is killed mid-run: the other four finish, every
-/// piece was sent once, save the few that died with it, which were sent twice.
+/// Five nodes pull, and the busiest fetcher other than the home is killed mid-run. The other four
+/// finish. Only the few pieces lost with the fetcher are sent twice.
 pub(super) async fn leases(world: &mut World) -> Result<String> {
     let image = Image::build(&world.directory("image")?, "leases", &[LAYER_BYTES])?;
     let blob = image.largest()?;
@@ -107,7 +107,8 @@ pub(super) async fn leases(world: &mut World) -> Result<String> {
     ))
 }
 
-/// Kills the first agent that has fetched enough and is not `home`, whose death is another case's, and returns its name.
+/// Kills the first agent that has fetched enough and returns its name. Spares `home`, whose death
+/// has its own case.
 async fn kill_a_fetcher(cluster: &mut Cluster, home: usize) -> Result<String> {
     let busiest = || async {
         let all = cluster.metrics().await.unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Agents that are killed while ten nodes pull: everybody else's client finishes, and the origin hardly notices.
+//! Agents are killed while ten nodes pull. All other clients finish, with little extra traffic at
+//! the origin.
 
 use anyhow::{Context as _, Result};
 
@@ -6,7 +7,7 @@ use super::crowd::Crowd;
 use crate::lab::client::all_but;
 use crate::lab::world::World;
 
-/// What the origin may send, over the image: once, and a tenth for what died with the killed.
+/// Limit on the origin's traffic: one copy of the image, plus a tenth for lost pieces.
 const ORIGIN_SHARE_MAX: f64 = 1.10;
 
 /// The home of the largest layer dies.
@@ -14,12 +15,12 @@ pub(super) async fn home(world: &mut World) -> Result<String> {
     lose_homes(world, "loss-home", 1).await
 }
 
-/// The home of the largest layer and its first stand-by die together.
+/// The home of the largest layer and its first standby die together.
 pub(super) async fn both(world: &mut World) -> Result<String> {
     lose_homes(world, "loss-home-and-standby", 2).await
 }
 
-/// The first `count` in rank for the largest layer die.
+/// Kills the `count` highest-ranked homes of the largest layer.
 async fn lose_homes(world: &mut World, greeting: &str, count: usize) -> Result<String> {
     let (mut crowd, image) = Crowd::usual(world, greeting).await?;
     let mut victims = crowd.cluster.homes(&image.largest()?.digest).await?;
@@ -34,7 +35,7 @@ async fn lose_homes(world: &mut World, greeting: &str, count: usize) -> Result<S
     Ok(format!("killed at {:.0} %: {figures}", share * 100.0))
 }
 
-/// The two that serve most, of those that are no layer's home, die together.
+/// The two busiest uploaders that are not homes die together.
 pub(super) async fn peers(world: &mut World) -> Result<String> {
     let (mut crowd, image) = Crowd::usual(world, "loss-peers").await?;
     let mut spared = Vec::new();

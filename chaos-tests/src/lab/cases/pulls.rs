@@ -1,4 +1,5 @@
-//! Undisturbed pulls by real clients: the image leaves the registry once, peers deliver the rest.
+//! Undisturbed pulls by real clients. The registry sends the image once, and peers deliver the
+//! rest.
 
 use std::time::Duration;
 
@@ -13,10 +14,11 @@ use crate::lab::docker::Docker;
 use crate::lab::registry::Access;
 use crate::lab::world::World;
 
-/// Nodes that pull at the same moment.
+/// Nodes that pull at the same time.
 const NODES: usize = 3;
 
-/// Three docker daemons with nothing but `HTTPS_PROXY` and a certificate authority, cold and then warm; then one without.
+/// Three docker daemons, configured with only `HTTPS_PROXY` and a CA, pull cold and warm. Then one
+/// pulls without an agent.
 pub(super) async fn docker(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, NODES, "docker", &LAYERS_BYTES).await?;
     let mut dockers = Vec::new();
@@ -32,7 +34,7 @@ pub(super) async fn docker(world: &mut World) -> Result<String> {
         );
     }
 
-    // Row 113: one node goes without: dockerd is restarted without the proxy, and then there is no agent.
+    // Row 113: one node opts out. dockerd restarts without the proxy, and the agent stops.
     dockers.remove(0).stop().await?;
     let without =
         Docker::start(world, &stage.cluster.agents[0].host, stage.registry.route()).await?;
@@ -58,11 +60,11 @@ pub(super) async fn docker(world: &mut World) -> Result<String> {
     ))
 }
 
-/// How long an agent may take to read what containerd keeps.
+/// Time limit for an agent to read containerd's content store.
 const READ_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Three containerds with the agent as a mirror, which they ask with `?ns=`. Then all agents begin anew, and one offers what its
-/// containerd has.
+/// Three containerds use the agent as a mirror with `?ns=`. Then all agents restart empty, and one
+/// offers its containerd's blobs.
 pub(super) async fn containerd(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, NODES, "containerd", &LAYERS_BYTES).await?;
     let mut containerds = Vec::new();
@@ -99,7 +101,7 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
     ))
 }
 
-/// Three times skopeo, through the agent as a proxy.
+/// Three skopeo clients use the agent as a proxy.
 pub(super) async fn skopeo(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, NODES, "skopeo", &LAYERS_BYTES).await?;
     let before = stage.registry.blob_bytes().await?;
@@ -109,7 +111,8 @@ pub(super) async fn skopeo(world: &mut World) -> Result<String> {
     Ok(summary(&cold))
 }
 
-/// Once a neighbour holds an image, nobody needs the registry's blobs for it, not even after everybody was restarted.
+/// Once a neighbour holds an image, the registry sends none of its blobs, even after all agents
+/// restart.
 pub(super) async fn warm(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, NODES, "warm", &LAYERS_BYTES).await?;
     let (first, others) = stage.cluster.agents.split_at(1);

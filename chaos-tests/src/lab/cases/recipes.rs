@@ -1,7 +1,7 @@
 //! The recipes of `docs/files.md`, each with the real program on three hosts.
 //!
-//! A script in `chaos-tests/recipes` has two functions. `publish` packs the file `payload` for nginx to serve, and `fetch` has a host
-//! get it and leave it in its folder.
+//! Each script in `chaos-tests/recipes` has two functions. `publish` packages the file `payload`
+//! for nginx to serve, and `fetch` downloads it into a host's directory.
 
 use std::fs;
 use std::path::Path;
@@ -19,14 +19,14 @@ use crate::lab::netns::Host;
 use crate::lab::runtime::Route;
 use crate::lab::world::World;
 
-/// What the recipes with Python take; `recipes/install.sh` installs the second.
+/// Programs for the Python recipes. `recipes/install.sh` installs the second.
 pub(super) const PYTHON: &[&str] = &["nginx", "/opt/darter-lab/hub-0.36/bin/hf"];
 
 const RECIPES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/recipes");
 
 const PAYLOAD_BYTES: usize = 32 << 20;
 
-/// What the source may send, over the payload.
+/// Limit on the source's traffic, in copies of the payload.
 const COPIES_MAX: f64 = 1.01;
 
 const DEADLINE: Duration = Duration::from_secs(120);

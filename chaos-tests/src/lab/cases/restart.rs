@@ -1,4 +1,4 @@
-//! An agent that is killed again and again goes on from what is on its disk.
+//! An agent that is killed repeatedly resumes from the data on its disk.
 
 use std::time::Duration;
 
@@ -14,28 +14,28 @@ use crate::lab::image::{Blob, Image};
 use crate::lab::origin::Origin;
 use crate::lab::world::World;
 
-/// How often the agent is killed.
 const KILLS: u64 = 20;
 
-/// Three layers that are open at once.
+/// Three layers that download concurrently.
 const LAYERS_BYTES: [usize; 3] = [(96 << 20) + 99, (64 << 20) + 7, (48 << 20) + 1];
 
 /// The origin's rate, so that kills hit at many offsets.
 const ORIGIN_MEGABITS: u32 = 400;
 
-/// Large, so that what sockets hold is small beside it.
+/// Large enough to dwarf socket buffers.
 const PIECE_BYTES: u64 = 4 << 20;
 
-/// What the origin has handed over and the agent not yet read when it is killed: both kernels' buffers of a connection.
+/// Bytes that are sent but unread at a kill: the socket buffers on both sides of a connection.
 const SOCKET_BYTES: u64 = 1 << 20;
 
-/// How long until the origin has sent the next bit.
+/// Time limit for the origin to reach the next offset.
 const PROGRESS_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long a last, undisturbed pull may take.
+/// Time limit for the final, undisturbed pull.
 const PULL_DEADLINE: Duration = Duration::from_secs(90);
 
-/// `kill -9` at twenty random offsets: after each, at most the piece under way of each open layer is fetched again.
+/// Sends `kill -9` at twenty random offsets. Each kill costs at most the current piece of each open
+/// layer.
 pub(super) async fn restart(world: &mut World) -> Result<String> {
     let image = Image::build(&world.directory("image")?, "restart", &LAYERS_BYTES)?;
     let mut layers: Vec<Blob> = image.blobs.clone();
@@ -53,7 +53,7 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
     let mut worst = 0;
     for offset in offsets(seed, total_bytes) {
         let before = origin.covered(&layers).await?;
-        // What is sent again now was lost when the agent was killed the last time, with these layers open.
+        // Bytes resent in this round were lost at the previous kill, when these layers were open.
         let open = layers
             .iter()
             .filter(|blob| !agent.has_published(&blob.digest))
@@ -91,7 +91,8 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
     ))
 }
 
-/// Pulls all layers at once until the origin has sent `offset` different bytes, and kills the agent.
+/// Pulls all layers at once until the origin has sent `offset` distinct bytes, then kills the
+/// agent.
 async fn interrupt(
     agent: &mut Agent,
     origin: &Origin,
@@ -123,12 +124,12 @@ async fn interrupt(
         .await?;
         agent.kill().await
     };
-    // What becomes of the clients does not matter: the agent they talk to is killed.
+    // The clients' results do not matter, since their agent is killed.
     let (killed, _) = futures_util::future::join(kill, join_all(pulls)).await;
     killed
 }
 
-/// Random offsets in rising order, each somewhere in its own twentieth of what there is to send.
+/// Returns increasing offsets, one at random in each twentieth of the total.
 fn offsets(seed: u64, total_bytes: u64) -> Vec<u64> {
     let (mut rng, step) = (StdRng::seed_from_u64(seed), total_bytes / (KILLS + 1));
     (0..KILLS)

@@ -1,4 +1,4 @@
-//! Every agent ends once, one after the other, each in the middle of a cold pull by all nodes.
+//! Each agent in turn goes down in the middle of a cold pull by all nodes.
 
 use anyhow::{Result, ensure};
 
@@ -7,32 +7,32 @@ use crate::lab::client::all_but;
 use crate::lab::image::Image;
 use crate::lab::world::World;
 
-/// Every link, in each direction.
+/// The rate of every link, in each direction.
 const MEGABITS: u32 = 100;
 
-/// The layers of noise of each image: with busybox, ten images are 64 MiB.
+/// The random layers of each image. Ten images with busybox total 64 MiB.
 const LAYERS_BYTES: [usize; 2] = [3 << 20, (1 << 20) + 4321];
 
-/// What a node has received of an image when it ends.
+/// Bytes of an image that a node receives before it goes down.
 const MIDDLE_BYTES: u64 = 1 << 20;
 
-/// What the origin may send, over the images. Each is small, so what one agent took with it weighs more than in the other
-/// cases: three pieces of 256 KiB are a tenth.
+/// Limit on the origin's traffic, in copies of the images. The images are small, so lost pieces
+/// weigh more than in other cases: three pieces of 256 KiB are a tenth.
 const ORIGIN_SHARE_MAX: f64 = 1.25;
 
-/// Nodes of which each is killed.
+/// The number of nodes in the case that kills them.
 const NODES_KILLED: usize = 20;
 
-/// How an agent ends.
+/// How an agent goes down.
 #[derive(Clone, Copy)]
 enum End {
-    /// SIGTERM, as at an upgrade.
+    /// SIGTERM, as in an upgrade.
     Stop,
     /// SIGKILL.
     Kill,
 }
 
-/// Ten agents are restarted as at an upgrade.
+/// Ten agents are restarted as in an upgrade.
 pub(super) async fn rolling(world: &mut World) -> Result<String> {
     each_in_turn(world, NODES, "rolling", End::Stop).await
 }
@@ -42,7 +42,7 @@ pub(super) async fn each_killed(world: &mut World) -> Result<String> {
     each_in_turn(world, NODES_KILLED, "each-killed", End::Kill).await
 }
 
-/// Only the clients whose agent ends may be cut off; in the end every node pulls everything.
+/// Only the clients of the affected agent may fail. In the end every node pulls every image.
 async fn each_in_turn(world: &mut World, nodes: usize, name: &str, end: End) -> Result<String> {
     let layout = world.directory("image")?;
     let images =

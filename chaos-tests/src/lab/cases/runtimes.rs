@@ -1,4 +1,4 @@
-//! Runtimes with the files that `darter node configure` writes, and what they do once the agent is gone.
+//! Runtimes with the files that `darter node configure` writes, with and without a running agent.
 
 use std::time::Duration;
 
@@ -14,20 +14,20 @@ use crate::lab::registry::Access;
 use crate::lab::runtime::Runtime;
 use crate::lab::world::World;
 
-/// Nodes that pull at the same moment.
+/// Nodes that pull at the same time.
 const NODES: usize = 2;
 
-/// How much longer than a pull from the registry one may take whose agent is dead: nobody waits for an agent that refuses
-/// connections. A second for a machine that is busy otherwise, for each of its layers one after the other.
+/// Limit on the delay that a dead agent adds to a pull. A refused connection needs no timeout, so
+/// this only allows a busy machine one second per layer.
 const FALLBACK_LATER_MAX: Duration = Duration::from_secs(5);
 
-/// The first host: what its containerd trusts is said for all registries at once.
+/// The first host, whose containerd has one trust setting for all registries.
 const FOR_ALL: &str = "h1";
 
-/// The example, which is for another registry.
+/// The shipped example, which names another registry.
 const SHIPPED: &str = include_str!("../../../../deploy/node/crio/10-darter.conf");
 
-/// A stage whose hosts have their own /etc, with what its operator had there before.
+/// A stage whose hosts each have their own /etc with the operator's existing files.
 struct Nodes {
     stage: Stage,
     etcs: Vec<Etc>,
@@ -35,7 +35,8 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// `prepare` writes what the operator had, given the registry's name and its authority in PEM.
+    /// Sets up the stage. `prepare` writes the operator's files, given the registry's name and its
+    /// CA in PEM.
     async fn set(
         world: &mut World,
         greeting: &str,
@@ -69,14 +70,14 @@ impl Nodes {
         self.stage.cluster.wait_for_members(NODES).await
     }
 
-    /// Undoes it on the first host.
+    /// Undoes the configuration on the first host.
     async fn undo(&self, runtime: &str) -> Result<()> {
         self.etcs[0]
             .undo(&self.stage.cluster.agents[0], runtime, &self.before[0])
             .await
     }
 
-    /// A docker daemon on each host.
+    /// Starts a docker daemon on each host.
     async fn dockers(&self, world: &World) -> Result<Vec<Docker>> {
         let mut dockers = Vec::new();
         for (agent, etc) in self.stage.cluster.agents.iter().zip(&self.etcs) {
@@ -85,7 +86,7 @@ impl Nodes {
         Ok(dockers)
     }
 
-    /// A runtime pulls the image again, of which nothing goes through an agent; says how long it took.
+    /// Pulls the image again, checks that it bypassed the agents, and returns the duration.
     async fn direct(&mut self, runtime: &impl Runtime) -> Result<Duration> {
         let (sent, took) = self.stage.pull_again(runtime).await?;
         ensure!(
@@ -104,8 +105,8 @@ fn at_once(what: &str, fallback: Duration, direct: Duration) -> Result<()> {
     Ok(())
 }
 
-/// containerd: the agent goes in front of what a `hosts.toml`, or the folder for all registries, says already, and without it
-/// the registry is asked at once.
+/// containerd: the agent goes before the existing entries of a `hosts.toml` or the default
+/// directory. Without the agent, pulls fall back to the registry at once.
 pub(super) async fn containerd(world: &mut World) -> Result<String> {
     let mut nodes = Nodes::set(world, "configure-containerd", |world, etc, host, registry, ca| {
         etc.write(containerd::CONFIG, &Containerd::config(world, host)?)?;
@@ -151,7 +152,8 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
     ))
 }
 
-/// docker: the drop-in and the certificate beside those that are there; without the agent pulls fail until it is undone.
+/// docker: the drop-in and the certificate join the existing ones. Without the agent, pulls fail
+/// until the change is undone.
 pub(super) async fn docker(world: &mut World) -> Result<String> {
     let mut nodes = Nodes::set(world, "configure-docker", |_, etc, _, registry, ca| {
         etc.write(
@@ -184,14 +186,15 @@ pub(super) async fn docker(world: &mut World) -> Result<String> {
     ))
 }
 
-/// podman and buildah, which read what CRI-O reads: a mirror in a drop-in, and without the agent the registry at once.
+/// podman and buildah, which share CRI-O's configuration: a drop-in adds the mirror. Without the
+/// agent, pulls fall back to the registry at once.
 pub(super) async fn crio(world: &mut World) -> Result<String> {
     let mut nodes = Nodes::set(world, "configure-crio", |_, etc, _, registry, ca| {
         etc.write(
             "containers/registries.conf",
             "unqualified-search-registries = [\"docker.io\"]\n",
         )?;
-        // One that cannot be parsed fails every pull.
+        // An unparsable drop-in would fail every pull.
         etc.write("containers/registries.conf.d/50-shipped.conf", SHIPPED)?;
         etc.write(&format!("containers/certs.d/{registry}/ca.crt"), ca)
     })
@@ -234,7 +237,7 @@ pub(super) async fn crio(world: &mut World) -> Result<String> {
     ))
 }
 
-/// docker with the agent as `registry-mirrors`: images without a registry's name come from what the agent mirrors.
+/// docker with the agent in `registry-mirrors`: unqualified images come from the mirrored registry.
 pub(super) async fn registry_mirrors(world: &mut World) -> Result<String> {
     let nodes = Nodes::set(world, "docker-mirror", |_, etc, _, _, _| {
         etc.write(

@@ -1,4 +1,4 @@
-//! Whoever reads along between two agents learns neither what they exchange, nor its name, nor who asked for it (S14).
+//! An eavesdropper between two agents learns neither the content, its name nor the requester (S14).
 
 use std::collections::HashSet;
 use std::fs;
@@ -13,32 +13,32 @@ use crate::lab::image::Image;
 use crate::lab::origin::Origin;
 use crate::lab::world::World;
 
-/// The layer.
 const LAYER_BYTES: usize = (4 << 20) + 321;
 
-/// The layer is recognised by the first bytes of every so many. No packet of any length holds much of it and none of these.
+/// The layer is recognised by short marks at this interval. Any packet with much of the layer
+/// contains one.
 const MARK_EVERY_BYTES: usize = 256;
 const MARK_BYTES: usize = 16;
 
 /// The repository in the URLs of `Agent::curl_mirrored`.
 const REPOSITORY: &str = "lab/image";
 
-/// Who asks, and how that is written in a header.
+/// The client's credentials, in plain and in header form.
 const USER: &str = "anna:swordfish";
 const CREDENTIAL: &str = "YW5uYTpzd29yZGZpc2g=";
 
-/// What a reader on the wire finds.
+/// The findings of an eavesdropper.
 #[derive(Debug, Default)]
 struct Found {
     bytes: usize,
-    /// Of the layer, how many of its marks.
+    /// The number of the layer's marks.
     marks: usize,
     repository: bool,
     credential: bool,
 }
 
-/// One agent gets a layer from the origin over plain HTTP, where everything is found. The other gets it from the first, and
-/// nothing is. Once with pieces over TCP, and once over QUIC.
+/// One agent fetches a layer from the origin over plain HTTP, where everything is readable. The
+/// other fetches it from the first, where nothing is. Runs over both TCP and QUIC.
 pub(super) async fn sealed(world: &mut World) -> Result<String> {
     let image = Image::of_noise(&world.directory("image")?, "sealed", &[LAYER_BYTES])?;
     let blob = image.largest()?;
@@ -95,7 +95,7 @@ pub(super) async fn sealed(world: &mut World) -> Result<String> {
     ))
 }
 
-/// Looks for all of it in what two hosts have sent each other.
+/// Searches the traffic between two hosts for the layer, the repository and the credentials.
 fn search(packets: &[Packet], one: Ipv4Addr, other: Ipv4Addr, content: &[u8]) -> Found {
     let marks: HashSet<&[u8]> = content
         .chunks(MARK_EVERY_BYTES)

@@ -1,4 +1,4 @@
-//! The agent as a service of systemd: it crashes, and clients notice no more than a wait; it reloads, and they notice nothing.
+//! The agent as a systemd service. A crash only delays clients, and a reload does not affect them.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use crate::lab::netns::Host;
 use crate::lab::systemd::{SERVICE, Systemd};
 use crate::lab::world::World;
 
-/// How often the agent crashes.
 const CRASHES: u32 = 3;
 
-/// The user that the unit and `darter.sysusers.conf` give it.
+/// The service user from the unit and `darter.sysusers.conf`.
 const USER: &str = "darter";
 
-/// How long until systemd has noticed a crash, and until it has counted the restart.
+/// Time limit for systemd to notice a crash, and again to count the restart.
 const NOTICE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A connection to a socket that is open takes no time, whoever serves it.
+/// Connecting to an open socket is instant, even if no agent accepts yet.
 const CONNECT_SECONDS_MAX: f64 = 0.5;
 
-/// What a client waits at the most: the unit's two seconds, the agent's start, and a machine that is busy.
+/// Limit on a client's wait: the unit's two-second delay, the agent's start, and slack for a busy
+/// machine.
 const ANSWER_SECONDS_MAX: f64 = 15.0;
 
-/// `kill -9`, again and again, under the units as they are shipped.
+/// Sends `kill -9` repeatedly under the shipped units.
 pub(super) async fn systemd(world: &mut World) -> Result<String> {
     let host = world.host("h1").await?;
     let systemd = Systemd::boot(world, &host).await?;
@@ -51,7 +51,7 @@ async fn crash_all(systemd: &Systemd, host: &Host) -> Result<String> {
     ))
 }
 
-/// The agent reads its configuration again and goes on.
+/// Checks that a reload rereads the configuration in the same process.
 async fn reload(systemd: &Systemd) -> Result<()> {
     let before = systemd.show("MainPID").await?;
     systemd
@@ -71,7 +71,7 @@ async fn reload(systemd: &Systemd) -> Result<()> {
     Ok(())
 }
 
-/// Kills the agent and asks it while it does not run; gives the seconds until the answer.
+/// Kills the agent, sends a request while it is down, and returns the seconds until the response.
 async fn crash_once(systemd: &Systemd, host: &Host, crash: u32) -> Result<f64> {
     let before = systemd.show("MainPID").await?;
     systemd
@@ -121,7 +121,7 @@ async fn crash_once(systemd: &Systemd, host: &Host, crash: u32) -> Result<f64> {
     Ok(answered)
 }
 
-/// Asks the proxy for anything: seconds until there was a connection, and until there was an answer, of whatever status.
+/// Sends a request to the proxy. Returns the seconds until the connection and until any response.
 async fn ask(host: &Host) -> Result<(f64, f64)> {
     let limit = ANSWER_SECONDS_MAX.to_string();
     let curl = host

@@ -1,5 +1,5 @@
-//! What is given to users: the packages are installed, upgraded and purged in a Debian of their own, and the image is built on
-//! it and run.
+//! The release artefacts. The packages are installed, upgraded and purged in a separate Debian, and
+//! the image is built on it and run.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -20,10 +20,10 @@ use crate::lab::world::World;
 
 use super::installed::demo;
 
-/// The version that is upgraded from: the same packages under a lower number.
+/// The version to upgrade from: the same packages with a lower number.
 const OLDER: &str = "0.0.1";
 
-/// What the packages make or enable.
+/// Files that the packages create or enable.
 const INSTALLED: [&str; 4] = [
     "usr/bin/dfget",
     "etc/darter/config.yaml",
@@ -31,13 +31,13 @@ const INSTALLED: [&str; 4] = [
     "etc/systemd/system/sockets.target.wants/darter-proxy.socket",
 ];
 
-/// The package of Dragonfly v1 whose program is in the same place.
+/// The Dragonfly v1 package, which installs a program at the same path.
 const V1: &str = "Package: dragonfly-dfget\nVersion: 1.0.6\nArchitecture: all\nMaintainer: v1 <v1@v1.example>\nDescription: v1\n";
 
-/// What an operator has written.
+/// An operator's own configuration.
 const CONFIG: &str = "node: {cluster: mine}\nsecret_file: /etc/darter/secret\n";
 
-/// Stand for the programs that would build the agent while the image is built: it was built by the same command before.
+/// Stubs for the build tools in the image build. The same command has already built the agent.
 const BUILDERS: [(&str, &str); 3] = [
     ("musl-gcc", "#!/bin/sh\n"),
     ("rustup", "#!/bin/sh\n"),
@@ -47,27 +47,27 @@ const BUILDERS: [(&str, &str); 3] = [
     ),
 ];
 
-/// The image, and what it is built on. The daemon that has them ends with the case.
+/// The names of the image and its base. Their docker daemon stops with the case.
 const IMAGE: &str = "darter";
 const BASE: &str = "debian";
 
-/// Copying the base takes most of it.
+/// Most of this time goes into copying the base.
 const BUILD_DEADLINE: Duration = Duration::from_secs(180);
 
 const IMAGE_BYTES_MAX: u64 = 30 << 20;
 
-/// What the agent may take until it answers, in seconds, the making of its container included. The quickest start counts, since
-/// others may want the processor.
+/// Limit in seconds from container creation to the agent's first response. The fastest start
+/// counts, since the machine may be busy.
 const START_SECONDS_MAX: f64 = 0.2;
 const STARTS: usize = 5;
 
-/// When an agent that does not answer is given up.
+/// Time limit for a single start.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The configuration of the agent in the image. A machine with a full disk may still run the lab.
+/// The agent's configuration in the image. The lab must run on a nearly full disk too.
 const AGENT: &str = "cache: {min_free: 1%}\n";
 
-/// Where the agent says that it lives.
+/// The agent's liveness endpoint.
 const LIVE: &str = "http://127.0.0.1:15003/livez";
 
 pub(super) async fn shipped(world: &mut World) -> Result<String> {
@@ -154,7 +154,7 @@ async fn packages(world: &World, debian: &Debian) -> Result<()> {
         .await?;
     left_nothing(&debian.root).await?;
 
-    // Files that were there before, as Puppet and the like write them: nobody is asked which is to stay.
+    // Existing files, such as those from Puppet, are kept without a prompt.
     fs::create_dir_all(at("etc/darter"))?;
     fs::write(at("etc/darter/config.yaml"), CONFIG)?;
     debian.add(&made).await?;
@@ -180,7 +180,8 @@ async fn left_nothing(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Where `cargo xtask package` has put what it made for this machine: beside the folder of the agent's binary.
+/// Returns the output directory of `cargo xtask package` for this machine, next to the agent
+/// binary's directory.
 fn packages_of(world: &World) -> Result<PathBuf> {
     let target = world
         .darter
@@ -206,7 +207,7 @@ fn made(world: &World, name: &str) -> Result<PathBuf> {
     bail!("there is no package {name} in {}", folder.display())
 }
 
-/// The same package under a lower version.
+/// Repacks a package with a lower version.
 async fn older(world: &World, package: &Path) -> Result<PathBuf> {
     let name = package.file_stem().unwrap_or_default().to_string_lossy();
     let folder = world.directory("older")?.join(&*name);
@@ -236,7 +237,7 @@ async fn pack(folder: &Path) -> Result<PathBuf> {
     Ok(package)
 }
 
-/// The size of the image in bytes, and the seconds until the agent in it answers.
+/// Builds the image. Returns its size in bytes and the seconds until its agent responds.
 async fn image(world: &World, host: &Host, debian: &Debian) -> Result<(u64, f64)> {
     fs::copy(
         packages_of(world)?.join("source/program/darter"),
@@ -308,7 +309,7 @@ async fn image(world: &World, host: &Host, debian: &Debian) -> Result<(u64, f64)
     Ok((bytes, quickest))
 }
 
-/// Starts the agent as a pod does, with nothing to write to but its cache.
+/// Starts the agent as a pod does, with only its cache writable.
 async fn start(host: &Host, docker: &Docker, config: &Path) -> Result<f64> {
     let run = docker.command([
         "run",
@@ -343,7 +344,8 @@ async fn start(host: &Host, docker: &Docker, config: &Path) -> Result<f64> {
     Ok(seconds)
 }
 
-/// When it answered, in seconds since the machine was started. Asked without a pause, since it is a matter of milliseconds.
+/// Returns the machine's uptime at the agent's first response. Polls without a pause, since
+/// milliseconds matter.
 async fn answered(host: &Host) -> Result<f64> {
     let ask = async {
         while host.run("curl").args(["-sf", LIVE]).output().await.is_err() {}

@@ -1,4 +1,4 @@
-//! A network that falls in two halves and comes together again.
+//! A network partition that heals.
 
 use std::time::{Duration, Instant};
 
@@ -7,13 +7,14 @@ use anyhow::Result;
 use super::crowd::{Crowd, until};
 use crate::lab::world::World;
 
-/// For this long: long enough for each half to declare the other dead, about as long as the rest of the pull takes.
+/// The duration, long enough for each half to declare the other dead and about as long as the rest
+/// of the pull.
 const SPLIT: Duration = Duration::from_secs(15);
 
-/// What the origin may send, over the image: once to each half, and a tenth.
+/// Limit on the origin's traffic: one copy of the image per half, plus a tenth.
 const ORIGIN_SHARE_MAX: f64 = 2.10;
 
-/// Five nodes and five nodes do not reach each other for a while, in the middle of a pull; both reach the origin.
+/// Two halves of five nodes are partitioned mid-pull. Both can still reach the origin.
 pub(super) async fn split(world: &mut World) -> Result<String> {
     let (crowd, image) = Crowd::usual(world, "split").await?;
     let mut pulls = crowd.pull(&image)?;

@@ -1,4 +1,4 @@
-//! What most cases begin with: a registry, a cluster, and an image that was pushed through one of its agents.
+//! The common fixture: a registry, a cluster, and an image pushed through one of its agents.
 
 use std::time::{Duration, Instant};
 
@@ -15,11 +15,11 @@ use crate::lab::runtime::Runtime;
 use crate::lab::skopeo::{self, Credentials};
 use crate::lab::world::World;
 
-/// Layers of noise in the usual image: the largest is over 64 MiB and no multiple of any piece size, the smallest is
-/// a single piece.
+/// The default image's random layers. The largest exceeds 64 MiB and is not a multiple of any piece
+/// size. The smallest is 300 KiB.
 pub(super) const LAYERS_BYTES: [usize; 4] = [(64 << 20) + 12_345, 8 << 20, 1 << 20, 300 << 10];
 
-/// A registry with one image in it, and agents in front of it.
+/// A registry with one image, and agents in front of it.
 pub(super) struct Stage {
     pub(super) registry: Registry,
     pub(super) cluster: Cluster,
@@ -30,7 +30,7 @@ pub(super) struct Stage {
 }
 
 impl Stage {
-    /// `agents` agents; the image greets with `greeting`, and goes to the registry through the first agent.
+    /// Starts `agents` agents and pushes an image that prints `greeting` through the first.
     pub(super) async fn set(
         world: &mut World,
         access: Access,
@@ -66,7 +66,7 @@ impl Stage {
         })
     }
 
-    /// Pulls with skopeo through several agents at the same moment, and checks every byte.
+    /// Pulls with skopeo through several agents at once and verifies every byte.
     pub(super) async fn pull(&self, world: &World, agents: &[Agent]) -> Result<()> {
         let pulls = agents.iter().map(|agent| {
             skopeo::pull(
@@ -81,7 +81,7 @@ impl Stage {
         try_join_all(pulls).await.map(drop)
     }
 
-    /// Pulls by several runtimes at the same moment, and checks what they got.
+    /// Pulls with several runtimes at once and verifies the result.
     pub(super) async fn pull_by(&self, runtimes: &[impl Runtime]) -> Result<()> {
         try_join_all(runtimes.iter().map(|runtime| runtime.pull(&self.name))).await?;
         for runtime in runtimes {
@@ -90,7 +90,7 @@ impl Stage {
         Ok(())
     }
 
-    /// [`Stage::pull_by`] where nobody has the image yet: checks also what was counted.
+    /// Runs [`Stage::pull_by`] for a cold image and checks the counters too.
     pub(super) async fn cold_pull_by(&mut self, runtimes: &[impl Runtime]) -> Result<ColdPull> {
         let before = self.registry.blob_bytes().await?;
         self.pull_by(runtimes).await?;
@@ -99,7 +99,8 @@ impl Stage {
         Ok(cold)
     }
 
-    /// A runtime forgets the image and pulls it again: gives the blob bytes that the registry sent for it, and the time.
+    /// Removes the image from a runtime and pulls it again. Returns the registry's blob bytes and
+    /// the duration.
     pub(super) async fn pull_again(&mut self, runtime: &impl Runtime) -> Result<(u64, Duration)> {
         runtime.forget(&self.name).await?;
         let before = self.registry.blob_bytes().await?;
@@ -110,7 +111,8 @@ impl Stage {
         Ok((self.registry.blob_bytes().await? - before, took))
     }
 
-    /// What was counted for a pull of all agents that began when the registry had sent so many blob bytes.
+    /// Returns the counters of a pull by all agents. `before` is the registry's blob bytes at its
+    /// start.
     pub(super) async fn counted_since(&mut self, before: u64) -> Result<ColdPull> {
         let registry_bytes = self.registry.blob_bytes().await? - before;
         let metrics = self.cluster.metrics().await?;
@@ -123,7 +125,7 @@ impl Stage {
     }
 }
 
-/// One line of figures.
+/// Formats a pull's figures as one line.
 pub(super) fn summary(pull: &ColdPull) -> String {
     let mib = pull.image_bytes >> 20;
     format!(

@@ -1,4 +1,4 @@
-//! An upgrade as an operator sees it: one agent after the other is restarted, while docker and containerd pull.
+//! A rolling upgrade: the agents restart one by one while docker and containerd pull.
 
 use anyhow::{Result, ensure};
 use futures_util::future::{try_join, try_join_all};
@@ -16,20 +16,20 @@ use crate::lab::world::World;
 
 const AGENTS: usize = 20;
 
-/// Daemons of each kind. Each has a host of its own, and so an agent of its own that is restarted.
+/// Daemons per runtime. Each has its own host, and thus its own agent to restart.
 const OF_EACH: usize = 2;
 
-/// Links of the hosts with runtimes, so that a pull lasts longer than an agent lets its clients finish.
+/// The link rate of hosts with runtimes, low enough that a pull outlasts an agent's drain time.
 const MEGABITS: u32 = 50;
 
-/// The layers of noise of each image.
+/// The random layers of each image.
 const LAYERS_BYTES: [usize; 2] = [(30 << 20) + 4321, 6 << 20];
 
-/// What a runtime's agent has received of an image when the next agent is restarted.
+/// Bytes of an image that a runtime's agent receives before the next restart.
 const MIDDLE_BYTES: u64 = 4 << 20;
 
-/// Docker's agents have their socket held, as systemd does: docker asks nobody else. containerd's are those of pods: they let it
-/// finish, and while they are away it asks the registry.
+/// Docker has no fallback, so its agents' sockets are held open as by systemd. containerd's agents
+/// behave like pods: they drain, and containerd uses the registry while they are down.
 pub(super) async fn upgrade(world: &mut World) -> Result<String> {
     let mut stage = Stage::set(world, Access::Open, AGENTS, "upgrade", &LAYERS_BYTES).await?;
     let (mut dockers, mut containerds) = (Vec::new(), Vec::new());
@@ -59,7 +59,7 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
             &LAYERS_BYTES,
         )?;
         let name = stage.registry.image(&format!("lab/upgrade{victim}"));
-        // Past the agents, or the one that it goes through would have it already.
+        // Push directly, or an agent would already have the image.
         let registry = &stage.registry;
         skopeo::push(
             world,
@@ -72,7 +72,7 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
         .await?;
         bytes += image.bytes();
 
-        // Another runtime's agent tells when the pulls are in their middle.
+        // Another runtime's agent signals the middle of the pulls.
         let (first, others) = stage.cluster.agents.split_at_mut(1);
         let (witness, victim) = match victim {
             0 => (&others[0], &mut first[0]),
@@ -99,7 +99,7 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
     ))
 }
 
-/// Restarts an agent in the middle of what another receives.
+/// Restarts `victim` while `witness` is mid-pull.
 async fn restart(witness: &Agent, victim: &mut Agent) -> Result<()> {
     let received = async || {
         witness

@@ -1,4 +1,4 @@
-//! The client's program.
+//! The measuring client's implementation.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -12,13 +12,13 @@ use super::{Order, Pulled, Received, wait_until};
 use crate::lab::agent::PROXY;
 use crate::lab::image::{hex, sha256};
 
-/// What the lab calls the image; its own registry serves it under every name.
+/// The lab's repository name. The lab's own registry serves the image under any name.
 pub(crate) const REPOSITORY: &str = "lab/image";
 
-/// Blobs at a time, as docker does it.
+/// Concurrent blob downloads, as in docker.
 const BLOBS_AT_ONCE: usize = 3;
 
-/// Pulls as it is told.
+/// Carries out an order.
 pub(crate) async fn pull(order: &Order) -> Result<Pulled> {
     if let Some(at) = order.at {
         wait_until(at).await;
@@ -50,7 +50,7 @@ pub(crate) async fn pull(order: &Order) -> Result<Pulled> {
     })
 }
 
-/// Digests and sizes of config and layers.
+/// Fetches the manifest and returns the digests and sizes of the config and layers.
 async fn blobs_of(order: &Order) -> Result<Vec<(String, u64)>> {
     let text = get(order, "manifests", &order.manifest)
         .await?
@@ -100,7 +100,7 @@ async fn fetch(order: &Order, digest: &str, bytes: u64) -> Result<Received> {
     })
 }
 
-/// Asks the local agent as containerd does, or the registry.
+/// Sends a GET to the local agent as containerd does, or directly to the registry.
 async fn get(order: &Order, kind: &str, digest: &str) -> Result<Body> {
     let path = format!("/v2/{REPOSITORY}/{kind}/{digest}");
     if order.direct {

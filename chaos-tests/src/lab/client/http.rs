@@ -1,32 +1,31 @@
-//! HTTP/1.1 by hand: one request over a socket of its own, and an answer with a length, so that nothing between the other
-//! side and the clock buffers, retries or smooths.
+//! A minimal HTTP/1.1 client: one request per socket, and responses with a length. No buffering or
+//! retries distort the timings.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// What is read at once.
+/// The size of one read.
 const READ_BYTES: usize = 64 << 10;
 
-/// The longest head of an answer.
+/// Size limit for a response head.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// The longest body that is read as a whole; the lab's manifests have some hundred bytes.
+/// Size limit for a buffered body. The lab's manifests have a few hundred bytes.
 const WHOLE_BYTES_MAX: u64 = 1 << 20;
 
 /// docker-registry withholds an OCI manifest from clients that do not name its type.
 const ACCEPTED: &str = "application/vnd.oci.image.manifest.v1+json, */*";
 
-/// What ends a head.
 const HEAD_END: &[u8] = b"\r\n\r\n";
 
-/// An answer's body, as it comes.
+/// A streamed response body.
 pub(crate) struct Body {
     stream: TcpStream,
-    /// What was read last; of it, `ready` is the body's and not yet taken.
+    /// The last read. `ready` is the part that belongs to the body and has not been returned yet.
     buffer: Vec<u8>,
     ready: std::ops::Range<usize>,
-    /// How many bytes are still to come.
+    /// The number of bytes remaining.
     pub(crate) left_bytes: u64,
 }
 
@@ -48,7 +47,7 @@ impl Body {
         Self::ask(host, &head, content).await
     }
 
-    /// Any status but 200 is an error, and so is an answer without a length.
+    /// Sends a request. Fails unless the response is a 200 with a length.
     async fn ask(host: &str, head: &str, content: &[u8]) -> Result<Self> {
         let mut stream = TcpStream::connect(host).await.context("cannot connect")?;
         stream
@@ -78,7 +77,7 @@ impl Body {
         })
     }
 
-    /// All of it, where that is not much.
+    /// Reads a small body completely.
     pub(crate) async fn whole(mut self) -> Result<Vec<u8>> {
         ensure!(
             self.left_bytes <= WHOLE_BYTES_MAX,
@@ -92,7 +91,7 @@ impl Body {
         Ok(all)
     }
 
-    /// The next bytes; None after the last.
+    /// Returns the next bytes, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<&[u8]>> {
         if self.left_bytes == 0 {
             return Ok(None);
@@ -114,7 +113,7 @@ impl Body {
     }
 }
 
-/// How long the body is that comes after this head.
+/// Returns the body length that a response head announces.
 fn length(head: &str) -> Result<u64> {
     let mut lines = head.lines();
     let status = lines.next().unwrap_or_default();

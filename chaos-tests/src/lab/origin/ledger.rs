@@ -1,4 +1,4 @@
-//! What was sent of which blob, and what follows from it.
+//! A record of the bytes sent per blob, and statistics on it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Response {
     pub(crate) asked: Range<u64>,
-    /// How far it came: bytes handed to the connection, from the start of `asked`.
+    /// Bytes written to the connection, counted from the start of `asked`.
     pub(crate) sent_bytes: u64,
 }
 
@@ -21,7 +21,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Enters a response that is about to begin; the returned index names it.
+    /// Records a new response and returns its index.
     pub(super) fn begin(&self, digest: &str, asked: Range<u64>) -> usize {
         let mut all = self
             .responses
@@ -35,7 +35,7 @@ impl Ledger {
         responses.len() - 1
     }
 
-    /// Adds to what a response has sent.
+    /// Adds to a response's sent bytes.
     pub(super) fn add(&self, digest: &str, index: usize, bytes: u64) {
         let mut all = self
             .responses
@@ -49,7 +49,7 @@ impl Ledger {
         }
     }
 
-    /// All responses so far.
+    /// Returns all responses so far.
     pub(super) fn read(&self) -> BTreeMap<String, Vec<Response>> {
         self.responses
             .lock()
@@ -61,16 +61,16 @@ impl Ledger {
 /// How often each byte of a blob was sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Coverage {
-    /// Bytes sent, each as often as it was.
+    /// Bytes sent, including repeats.
     pub(crate) sent_bytes: u64,
-    /// Different bytes sent.
+    /// Distinct bytes sent.
     pub(crate) distinct_bytes: u64,
     /// Responses that sent something.
     pub(crate) responses: usize,
 }
 
 impl Coverage {
-    /// Of one blob's responses.
+    /// Computes the coverage of one blob's responses.
     pub(crate) fn of(responses: &[Response]) -> Self {
         let mut spans: Vec<Range<u64>> = responses
             .iter()
@@ -91,7 +91,7 @@ impl Coverage {
         }
     }
 
-    /// Bytes that were sent although they had been sent before.
+    /// Returns the number of resent bytes.
     pub(crate) fn again_bytes(&self) -> u64 {
         self.sent_bytes - self.distinct_bytes
     }
@@ -102,7 +102,7 @@ impl Response {
         self.asked.start..self.asked.start + self.sent_bytes
     }
 
-    /// Whether all of `piece` was sent.
+    /// Returns whether all of `piece` was sent.
     pub(crate) fn has(&self, piece: &Range<u64>) -> bool {
         let span = self.span();
         span.start <= piece.start && piece.end <= span.end

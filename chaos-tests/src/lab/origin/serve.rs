@@ -20,17 +20,17 @@ use tokio::net::TcpSocket;
 use super::ledger::Ledger;
 use crate::lab::server::{self, CHUNK_BYTES};
 
-/// Where the ledger is asked for.
+/// The URL path of the ledger.
 pub(super) const LEDGER_PATH: &str = "/ledger";
 
-/// Kept small, so that what was handed over and what the other side has read differ by little: see [`CHUNK_BYTES`].
+/// Kept small, so that bytes written stay close to bytes read by the peer; see [`CHUNK_BYTES`].
 const SEND_BUFFER_BYTES: u32 = 64 << 10;
 
-/// Pending connections; more than a lab has agents.
+/// The listen backlog, larger than a lab's number of agents.
 const BACKLOG: u32 = 128;
 
 struct Shared {
-    /// Blobs and manifests by digest, and manifests' tag `latest`.
+    /// Blobs and manifests by digest, plus the manifest tagged `latest`.
     content: BTreeMap<String, Bytes>,
     ledger: Ledger,
 }
@@ -165,7 +165,7 @@ fn blob(
     response
 }
 
-/// The same bytes from a server that does not say how many there are, and gives no parts.
+/// Serves a blob without a length and without range support.
 fn stream(
     shared: &Shared,
     request: &Request<Incoming>,
@@ -186,7 +186,8 @@ fn stream(
     response
 }
 
-/// `bytes=a-b`, `bytes=a-` or `bytes=-n`, clipped; None if it cannot be satisfied or is none of these.
+/// Parses and clips `bytes=a-b`, `bytes=a-` or `bytes=-n`. Returns `None` for any other or
+/// unsatisfiable range.
 fn parse_range(range: &str, length: u64) -> Option<Range<u64>> {
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
     let range = match (first, last) {
@@ -207,11 +208,11 @@ fn whole(status: StatusCode, bytes: Bytes) -> Response<Counted> {
     response
 }
 
-/// A body that enters each chunk into the ledger as it is taken.
+/// A body that records each chunk in the ledger when it is polled.
 struct Counted {
     bytes: Bytes,
     entry: Option<(Ledger, String, usize)>,
-    /// Whether the client is told how many bytes there are.
+    /// Whether the response has a length.
     is_measured: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What the sources have, and whom they give it.
+//! The sources' content and access rules.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,16 +9,17 @@ use darter_testing::{Reply, Seen, digest, manifest, reply, right, said};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// All have the same, since a claim has to have the right one. Long enough for files to be shared, and several pieces.
+/// The length of all contents, since a claim must match the length. It is long enough for files to
+/// be shared and spans several pieces.
 pub(super) const LENGTH: usize = 100_000;
 
-/// Stands at each sixteenth byte of a content, so that a part of one is recognised anywhere.
+/// A marker at every sixteenth byte, which makes any fragment of a content recognisable.
 const TRACE: &[u8; 8] = b"content:";
 
-/// Alice, and Bob.
+/// Alice and Bob.
 pub(super) const USERS: [&str; 2] = ["Basic YWxpY2U6cHc=", "Basic Ym9iOnB3"];
 
-/// Who may read each content, as a bit for each user; 0 is everybody.
+/// The readers of each content, one bit per user. 0 means public.
 pub(super) const CONTENTS: [(&str, u8); 5] = [
     ("alice", 1),
     ("second", 1),
@@ -27,10 +28,10 @@ pub(super) const CONTENTS: [(&str, u8); 5] = [
     ("open", 0),
 ];
 
-/// Files have the names of the contents.
+/// Files are named after their contents.
 pub(super) const FILES: [&str; 5] = ["alice", "second", "bob", "both", "open"];
 
-/// Repositories with the contents that each has.
+/// Repositories and the contents in each.
 pub(super) const REPOSITORIES: [(&str, &[usize]); 4] = [
     ("alice", &[0, 1, 4]),
     ("bob", &[2, 4]),
@@ -38,18 +39,18 @@ pub(super) const REPOSITORIES: [(&str, &[usize]); 4] = [
     ("open", &[4]),
 ];
 
-/// A source, by what the agents' configuration and its owner make of it.
+/// The kinds of source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Site {
-    /// The configuration names it.
+    /// Honest, and named in the configuration.
     Named,
-    /// It is as honest, and nobody named it.
+    /// Honest, but not named in the configuration.
     Unnamed,
-    /// Nobody named it, and it says yes to everybody who asks for anything, with bytes of its own.
+    /// Not named. Authorizes every request and serves its own bytes.
     Liar,
 }
 
-/// What a source says to a GET of the whole.
+/// A source's response to a GET without a range.
 pub(super) struct Directly {
     pub(super) status: u16,
     pub(super) bytes: Bytes,
@@ -68,7 +69,7 @@ impl Directly {
     }
 }
 
-/// What [`manifest`] names as every image's config.
+/// The config blob of every image that [`manifest`] builds.
 const CONFIG: &[u8] = b"{}";
 
 fn config() -> String {
@@ -78,13 +79,13 @@ fn config() -> String {
 /// All contents of all epochs.
 pub(super) struct World {
     seed: u64,
-    /// Whether all sources are down, limit the rate or are overloaded.
+    /// Whether all sources are down, rate limiting or overloaded.
     pub(super) is_out: AtomicBool,
-    /// With their digests; the last one of an epoch is the liar's.
+    /// Contents and digests by epoch. The last entry of each epoch is the liar's.
     made: Mutex<BTreeMap<usize, Vec<(String, Bytes)>>>,
 }
 
-/// Whether bytes hold a part of a content.
+/// Returns whether `bytes` contain a fragment of any content.
 pub(super) fn is_content(bytes: &[u8]) -> bool {
     bytes.windows(TRACE.len()).any(|window| window == TRACE)
 }
@@ -125,7 +126,7 @@ impl World {
         digest("sha256", &self.manifest(site, epoch, repository))
     }
 
-    /// The liar's manifests list what others have.
+    /// Builds a manifest. The liar's manifests list other sources' blobs.
     fn manifest(&self, site: Site, epoch: usize, repository: &str) -> Bytes {
         let contents = self.contents(epoch);
         let held = REPOSITORIES
@@ -141,7 +142,7 @@ impl World {
         manifest(layers.iter().map(|(digest, bytes)| (digest, bytes))).into()
     }
 
-    /// What a source says to whoever asks for a path with these credentials.
+    /// Returns a source's response to a path with these credentials.
     pub(super) fn answer(&self, site: Site, path: &str, authorization: Option<&str>) -> Directly {
         let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
         let epoch = |part: &str| part.trim_start_matches('e').parse::<usize>().unwrap();
@@ -189,7 +190,7 @@ impl World {
                     rights,
                 )
             }
-            // The last of several parameters counts, in whatever letters it is written.
+            // The last parameter wins, regardless of case.
             ["files", at, file] => {
                 let name = file.rsplit('=').next().unwrap();
                 let held = CONTENTS.iter().position(|(known, _)| *known == name);
@@ -214,7 +215,7 @@ impl World {
         }
     }
 
-    /// The same over HTTP.
+    /// Serves the same response over HTTP.
     pub(super) fn serve(&self, site: Site, seen: &Seen) -> Reply {
         if self.is_out.load(Ordering::SeqCst) {
             return match seen.path.len() % 3 {
@@ -238,7 +239,7 @@ impl World {
                 ),
             ));
         }
-        // Files of different names may have the same tag.
+        // Different files may share an ETag.
         let kind = if seen.path.contains("/manifests/") {
             darter_tools::client::MANIFEST_TYPE
         } else {
