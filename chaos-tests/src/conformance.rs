@@ -5,7 +5,8 @@
 //! names. A registry must therefore yield equal verdicts directly and through an agent, regardless
 //! of the features that it supports.
 //!
-//! [distribution specification]: https://github.com/opencontainers/distribution-spec/blob/v1.1.0/spec.md
+//! [distribution specification]:
+//!   https://github.com/opencontainers/distribution-spec/blob/v1.1.0/spec.md
 
 mod args;
 mod content;

@@ -63,7 +63,12 @@ struct Arguments {
     #[arg(default_value = "")]
     filter: String,
     /// Path of the agent binary
-    #[arg(long, value_name = "FILE", default_value_os_t = beside("darter"), value_parser = absolute)]
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value_os_t = beside("darter"),
+        value_parser = absolute
+    )]
     darter: PathBuf,
     #[command(subcommand)]
     inside: Option<Inside>,

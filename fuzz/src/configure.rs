@@ -19,8 +19,9 @@ const MEMORY: &str = "/dev/shm";
 
 const REGISTRY: &str = "registry.example.org";
 
-const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\nregistries: {registry.example.org: {via: \
-                      \"https://a.example\"}}\nhijack: {cert: CERT, key: KEY, hosts: [registry.example.org]}\n";
+const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\n\
+    registries: {registry.example.org: {via: \"https://a.example\"}}\n\
+    hijack: {cert: CERT, key: KEY, hosts: [registry.example.org]}\n";
 
 /// The runtime, the path of its existing file, and whether the command edits that file.
 const FILES: [(Runtime, &str, bool); 8] = [
@@ -161,20 +162,28 @@ fn everything(root: &Path) -> BTreeMap<PathBuf, (Option<Vec<u8>>, u32)> {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let hosts = "# ours\nserver = \"https://registry.example.org\"\n\n# first of all\n[host.\"https://a.example\"]\n  capabilities = \
-                 [\"pull\"] # only\n  [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
-    let own = "server = 'registry.example.org'\nca = 'own.crt' # one\n[host.'http://127.0.0.1:65001']\ncapabilities = ['pull']\n";
-    let plain = "[host]\n[host.'registry.example.org:443']\nclient = [['a.pem', 'a.key'], 'b.pem']\n[host.c]";
-    let containerd = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = '/opt/a:/opt/b'\n";
+    let hosts = "# ours\nserver = \"https://registry.example.org\"\n\n# first of all\n\
+        [host.\"https://a.example\"]\n  capabilities = [\"pull\"] # only\n  \
+        [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
+    let own = "server = 'registry.example.org'\nca = 'own.crt' # one\n\
+        [host.'http://127.0.0.1:65001']\ncapabilities = ['pull']\n";
+    let plain = "[host]\n[host.'registry.example.org:443']\n\
+        client = [['a.pem', 'a.key'], 'b.pem']\n[host.c]";
+    let containerd = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\n\
+        config_path = '/opt/a:/opt/b'\n";
     let mirrors =
         "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors.x]\nendpoint = []\n";
-    let k3s = "mirrors:\n    # theirs\n    quay.io:\n        endpoint: [https://quay.io]\nconfigs:\n  a.example: {tls: {ca_file: /a}}\n";
-    let endpoints = "mirrors:\n  'registry.example.org':\n    endpoint:\n    # itself\n    - https://a.example # last\n    rewrite: {a: b}\n";
+    let k3s = "mirrors:\n    # theirs\n    quay.io:\n        endpoint: [https://quay.io]\n\
+        configs:\n  a.example: {tls: {ca_file: /a}}\n";
+    let endpoints = "mirrors:\n  'registry.example.org':\n    endpoint:\n    # itself\n    - \
+        https://a.example # last\n    rewrite: {a: b}\n";
     let all = "mirrors:\n  \"*\":\n    endpoint: [\"https://a.example\"]\n";
-    let crio = "unqualified-search-registries = []\n[[registry]]\nprefix = \"registry.example.org\"\nlocation = \"a.example/hub\"\n\
-                [[registry.mirror]]\nlocation = \"127.0.0.1:65001\"\n";
+    let crio = "unqualified-search-registries = []\n[[registry]]\n\
+        prefix = \"registry.example.org\"\nlocation = \"a.example/hub\"\n[[registry.mirror]]\n\
+        location = \"127.0.0.1:65001\"\n";
     let daemon = r#"{"features": {"containerd-snapshotter": true}, "live-restore": true, "proxies": {"http-proxy": "x"}}"#;
-    let unit = "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\" \\\n 'C=d'\nEnvironmentFile=-/etc/default/docker\n";
+    let unit = "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\" \\\n 'C=d'\n\
+        EnvironmentFile=-/etc/default/docker\n";
     let files: [(u8, &[&str]); 8] = [
         (0, &[hosts, own, plain, "", "# nothing\n"]),
         (1, &[hosts, own, plain]),

@@ -149,8 +149,10 @@ impl AsyncRead for Steps<'_> {
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let get = "GET /v2/a/tags/list HTTP/1.1\r\nHost: r.example:5000\r\nAccept: */*\r\n\r\n";
-    let post = "POST http://r.example/v2/a/blobs/uploads/ HTTP/1.1\r\nHost: r.example\r\nContent-Length: 5\r\n\r\nhello";
-    let chunked = "PUT / HTTP/1.1\r\nhost: [::1]:80\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
+    let post = "POST http://r.example/v2/a/blobs/uploads/ HTTP/1.1\r\nHost: r.example\r\n\
+        Content-Length: 5\r\n\r\nhello";
+    let chunked = "PUT / HTTP/1.1\r\nhost: [::1]:80\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n\
+        hello\r\n0\r\n\r\n";
     let texts = [
         get.to_owned(),
         [get, post, get].concat(),

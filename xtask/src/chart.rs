@@ -65,7 +65,7 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
         }
         all.push(text);
     }
-    println!("chart: as {} kustomizations", ALIKE.len());
+    println!("chart: matches {} kustomizations", ALIKE.len());
     Ok(all)
 }
 
@@ -133,7 +133,7 @@ fn refuse_without_secret(helm: &str, chart: &Path) -> Result<()> {
 fn objects(text: &str) -> Result<Value> {
     let mut text = text.to_owned();
     let parse = |text: &str| {
-        serde_saphyr::from_multiple::<Value>(text).context("what was rendered is not YAML")
+        serde_saphyr::from_multiple::<Value>(text).context("the rendered text is not YAML")
     };
     for object in parse(&text)? {
         if let (Some("ConfigMap"), Some(name)) =
@@ -207,7 +207,8 @@ mod tests {
     fn what_differs_is_found_and_what_may_differ_is_not() {
         let map =
             "kind: ConfigMap\nmetadata: {name: darter-7hb}\ndata: {agent.yaml: \"a: 1\"}\n---\n";
-        let pod = "kind: DaemonSet\nmetadata: {name: darter, namespace: a}\nspec: {uses: darter-7hb, list: [1, 2]}\n";
+        let pod = "kind: DaemonSet\nmetadata: {name: darter, namespace: a}\n\
+            spec: {uses: darter-7hb, list: [1, 2]}\n";
         let one = objects(&format!("{map}{pod}")).unwrap();
         let same = format!("{map}{pod}")
             .replace("darter-7hb", "darter")

@@ -51,7 +51,8 @@ impl Uses {
         let closing = self.0.iter().filter(|(one, other)| self.leads(other, one));
         let line = |((room, one), (_, other)): &(Module, Module)| {
             format!(
-                "{room}/src: `{one}` uses `{other}`, which needs `{one}` itself: one of them has what belongs to the other"
+                "{room}/src: `{one}` uses `{other}`, which depends on `{one}`: move code to break \
+                 the cycle"
             )
         };
         closing.map(line).collect()

@@ -34,7 +34,8 @@ pub(crate) fn check() -> Result<()> {
         .filter(|repository| !repository.is_empty())
     else {
         println!(
-            "advisories: NOT CHECKED. {ADVISORIES}=https://github.com/RustSec/advisory-db does it, or the folder of a clone"
+            "advisories: NOT CHECKED. Set {ADVISORIES} to https://github.com/RustSec/advisory-db \
+             or to the directory of a clone"
         );
         return Ok(());
     };
@@ -46,7 +47,8 @@ pub(crate) fn check() -> Result<()> {
     fs::create_dir_all(&databases)?;
     let with = databases.join("deny.toml");
     let section = format!(
-        "\n[advisories]\ndb-path = {databases:?}\ndb-urls = [{PLACEHOLDER:?}]\ngit-fetch-with-cli = true\n"
+        "\n[advisories]\ndb-path = {databases:?}\ndb-urls = [{PLACEHOLDER:?}]\n\
+         git-fetch-with-cli = true\n"
     );
     fs::write(&with, fs::read_to_string(rules)? + &section)?;
     let repository =
@@ -92,7 +94,7 @@ fn install() -> Result<PathBuf> {
         .env("CARGO_TARGET_DIR", &build)
         .env("CARGO_PROFILE_DEV_DEBUG", "false");
     succeed(&mut install)?;
-    fs::remove_dir_all(&build).context("cannot remove what is left of the build")?;
+    fs::remove_dir_all(&build).context("cannot remove the build directory")?;
     Ok(program)
 }
 

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn finds_families_and_nothing_that_only_sounds_like_them() {
-        let tree = "darter-swarm v0.1.0\nfoca v2.0.0\ntokio-util v0.7.20\nquinn v0.11\ntokioish v1\nquinn v0.11 (*)\n";
+        let tree = "darter-swarm v0.1.0\nfoca v2.0.0\ntokio-util v0.7.20\nquinn v0.11\n\
+            tokioish v1\nquinn v0.11 (*)\n";
         assert_eq!(trespassers(tree), ["quinn", "tokio-util"]);
     }
 }

@@ -21,14 +21,17 @@ mod tidy;
 use std::process::ExitCode;
 
 const USAGE: &str = "usage:
-  cargo xtask ci            fmt, tidy, fence, clippy, docs, deny, fuzz; the first that fails ends it
-  cargo xtask ci STEP       one of them
-  cargo xtask fuzz TARGET MUTATIONS  tries more input on one kind of parser
-  cargo xtask deploy        renders and validates deploy/ with kubectl, kubernetes-validate and systemd-analyze
-  cargo xtask package [TARGET]  Debian packages with debhelper: a static program, or one for a target of rustc
-  cargo xtask release       all files of a release, for x86_64 and aarch64; as root
-  cargo xtask lab [FILTER]  real clients in network namespaces; as root
-  cargo xtask bench MODE    how fast, against the bound and against others; as root; `bench help` says more";
+  cargo xtask ci                run fmt, tidy, fence, clippy, docs, deny, fuzz until one fails
+  cargo xtask ci STEP           run one of these steps
+  cargo xtask fuzz TARGET MUTATIONS
+                                run one fuzz target with this number of mutations
+  cargo xtask deploy            render and validate deploy/ with kubectl, kubernetes-validate
+                                and systemd-analyze
+  cargo xtask package [TARGET]  build Debian packages with debhelper: static, or for a rustc target
+  cargo xtask release           build all release files for x86_64 and aarch64 (as root)
+  cargo xtask lab [FILTER]      run real clients in network namespaces (as root)
+  cargo xtask bench MODE        compare rollouts with the bound and with other tools (as root);
+                                see `bench help`";
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();

@@ -69,7 +69,8 @@ mod tests {
         mentions.note("swarm/src/task/tests.rs", "fn it_works() {}");
         mentions.note(
             "docs/a.md",
-            "See `task/tests.rs::it_works`, `swarm/src/task/tests.rs`, `swarm/**/tests.rs` and `foo.rs`.",
+            "See `task/tests.rs::it_works`, `swarm/src/task/tests.rs`, `swarm/**/tests.rs` and \
+             `foo.rs`.",
         );
         assert_eq!(mentions.dead(), [""; 0]);
         mentions.note(

@@ -122,7 +122,8 @@ fn lay_out(source: &Path, program: &Path) -> Result<()> {
         .find_map(|line| line.strip_prefix("Maintainer: "))
         .context("no maintainer")?;
     let entry = format!(
-        "darter ({VERSION}) stable; urgency=medium\n\n  * Version {VERSION}, commit {commit}.\n\n -- {maintainer}  {date}\n"
+        "darter ({VERSION}) stable; urgency=medium\n\n  * Version {VERSION}, commit {commit}.\n\n \
+         -- {maintainer}  {date}\n"
     );
     fs::write(debian.join("changelog"), entry)?;
     // `apt show` and `dpkg --status` display this as `Commit:`.

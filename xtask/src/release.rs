@@ -167,7 +167,7 @@ impl Image {
         fs::set_permissions(files.join("tmp"), Permissions::from_mode(0o1777))?;
         fs::set_permissions(&cache, Permissions::from_mode(0o700))?;
         chown(&cache, Some(USER), Some(USER))
-            .context("only root can make an image with files of its user")?;
+            .context("only root can give files to the image's user")?;
 
         let (commit, _) = package::built_from(&root()?)?;
         let mut build = Command::new("buildah");
@@ -224,7 +224,7 @@ fn contents() -> Result<Value> {
             }
             let mut words = package.split(' ');
             let (Some(name), Some(version)) = (words.next(), words.next()) else {
-                bail!("{package:?} is no crate")
+                bail!("{package:?} is not a crate")
             };
             crates.insert(
                 (name.to_owned(), version.trim_start_matches('v').to_owned()),
@@ -236,7 +236,10 @@ fn contents() -> Result<Value> {
         .iter()
         .map(|((name, version), license)| {
             json!({
-                "type": "library", "name": name, "version": version, "purl": format!("pkg:cargo/{name}@{version}"),
+                "type": "library",
+                "name": name,
+                "version": version,
+                "purl": format!("pkg:cargo/{name}@{version}"),
                 "licenses": [{"expression": license}],
             })
         })

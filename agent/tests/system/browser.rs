@@ -129,7 +129,12 @@ impl Browser {
 
     /// Sets the window size and the colour scheme.
     pub(crate) async fn become_screen(&self, width: u32, height: u32, colours: &str) {
-        let screen = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500});
+        let screen = json!({
+            "width": width,
+            "height": height,
+            "deviceScaleFactor": 1,
+            "mobile": width < 500,
+        });
         self.command("Emulation.setDeviceMetricsOverride", screen)
             .await;
         let features = json!({"features": [{"name": "prefers-color-scheme", "value": colours}]});

@@ -288,8 +288,8 @@ impl World {
         let smuggled = format!("GET {front}/v2/smuggled HTTP/1.1\r\nhost: {host}\r\n\r\n");
         let begin = |method: &str| {
             format!(
-                "{method} {front}/v2/case HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {SECRET}\r\n\
-                 proxy-authorization: Basic {SECRET_BASIC}\r\n"
+                "{method} {front}/v2/case HTTP/1.1\r\nhost: {host}\r\n\
+                 authorization: Bearer {SECRET}\r\nproxy-authorization: Basic {SECRET_BASIC}\r\n"
             )
         };
         let filled = text
@@ -340,7 +340,8 @@ impl World {
             String::new()
         };
         let text = format!(
-            "GET {front}{} HTTP/1.1\r\nhost: {registry}\r\ncookie: {SECRET}\r\nconnection: close\r\n\r\n",
+            "GET {front}{} HTTP/1.1\r\nhost: {registry}\r\ncookie: {SECRET}\r\n\
+             connection: close\r\n\r\n",
             self.names.fill(path)
         );
         let answers = self.say(way, &text, false).await;
@@ -359,8 +360,9 @@ impl World {
 
     async fn get(&self, target: &str) -> Vec<u16> {
         let text = format!(
-            "GET {target} HTTP/1.1\r\nhost: client.example\r\nauthorization: Bearer {SECRET}\r\ncookie: a={SECRET}\r\n\
-             proxy-authorization: Basic {SECRET_BASIC}\r\nx-registry-key: {SECRET}\r\nconnection: close\r\n\r\n"
+            "GET {target} HTTP/1.1\r\nhost: client.example\r\nauthorization: Bearer {SECRET}\r\n\
+             cookie: a={SECRET}\r\nproxy-authorization: Basic {SECRET_BASIC}\r\n\
+             x-registry-key: {SECRET}\r\nconnection: close\r\n\r\n"
         );
         self.say(Framed::Absolute, &text, false).await
     }
@@ -368,8 +370,8 @@ impl World {
     /// Requests a tunnel and sends nothing through it.
     async fn tunnel(&self, to: &str, headers: &str) -> Vec<u16> {
         let text = format!(
-            "CONNECT {to} HTTP/1.1\r\nhost: client.example\r\nproxy-authorization: Basic {SECRET_BASIC}\r\n\
-             connection: close\r\n{headers}\r\n"
+            "CONNECT {to} HTTP/1.1\r\nhost: client.example\r\n\
+             proxy-authorization: Basic {SECRET_BASIC}\r\nconnection: close\r\n{headers}\r\n"
         );
         let mut stream = TcpStream::connect(self.proxy()).await.unwrap();
         let exchange = async {
@@ -424,7 +426,8 @@ impl World {
     async fn inside(&mut self, request: &str, host: &str, status: u16) {
         let [request, host] = [request, host].map(|text| self.names.fill(text));
         let text = format!(
-            "{request} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {SECRET}\r\nconnection: close\r\n\r\n"
+            "{request} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {SECRET}\r\n\
+             connection: close\r\n\r\n"
         );
         let answers = self.say(Framed::Inside, &text, false).await;
         let seen = self.registry.take().len();

@@ -132,7 +132,7 @@ async fn listed(stage: &Stage, at: usize) -> Vec<Value> {
         .clone()
 }
 
-/// Waits until exactly `copies` running agents have the layer on disk and keep the image, and returns them.
+/// Waits until exactly `copies` running agents store the layer and keep the image. Returns them.
 async fn keepers(stage: &Stage, copies: usize) -> Vec<usize> {
     let running: Vec<usize> = (0..stage.agents().len())
         .filter(|at| stage.agent(*at).process_id().is_some())
@@ -160,7 +160,10 @@ async fn keepers(stage: &Stage, copies: usize) -> Vec<usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
-    let overrides = json!({"repositories": {"{registry}/demo/*": {"shared": true, "keep": 2}}, "cache": {"idle": "12s"}});
+    let overrides = json!({
+        "repositories": {"{registry}/demo/*": {"shared": true, "keep": 2}},
+        "cache": {"idle": "12s"},
+    });
     let mut stage = Stage::start(Plan {
         agents: 4,
         layers: vec![2 * MIB],
@@ -249,7 +252,10 @@ async fn the_agent_logs_in_behind_via_for_reading_only_and_takes_a_new_password(
         let file = stage.cluster.directory().join("login");
         std::fs::write(&file, "puller:wrong\n").unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
-        let via = json!({"via": format!("https://{}/v2/demo", stage.registry.address()), "credentials_file": file});
+        let via = json!({
+            "via": format!("https://{}/v2/demo", stage.registry.address()),
+            "credentials_file": file,
+        });
         stage
             .restart_all(|config| config["registries"]["front.example"] = via.clone())
             .await;

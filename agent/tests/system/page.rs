@@ -76,7 +76,8 @@ async fn the_page_is_for_this_host_and_loads_nothing_from_elsewhere() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_that_gave_this_host_its_name_reads_nothing() {
     let overrides = json!({
-        "registry_mirror": {"remote": "https://{registry}"}, "node": {"host_names": ["mirror.example.org"]},
+        "registry_mirror": {"remote": "https://{registry}"},
+        "node": {"host_names": ["mirror.example.org"]},
     });
     let stage = Stage::start(Plan {
         agents: 1,
@@ -189,12 +190,14 @@ const PIXELS: &str = "
     const style = getComputedStyle(document.documentElement);
     const pixels = { members: 0, registry: 0, missing: 0 };
     const names = Object.keys(pixels);
-    const colours = names.map((name) => parseInt(style.getPropertyValue(`--${name}`).trim().slice(1), 16));
+    const colours = names.map((name) =>
+        parseInt(style.getPropertyValue(`--${name}`).trim().slice(1), 16));
     for (const canvas of document.querySelectorAll('.map canvas')) {
         if (canvas.height === 0) continue;
         const { data } = canvas.getContext('2d').getImageData(0, 0, canvas.width, canvas.height);
         for (let at = 0; at < data.length; at += 4) {
-            const name = names[colours.indexOf(data[at] * 65536 + data[at + 1] * 256 + data[at + 2])];
+            const name =
+                names[colours.indexOf(data[at] * 65536 + data[at + 1] * 256 + data[at + 2])];
             if (name) pixels[name]++;
         }
     }

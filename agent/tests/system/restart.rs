@@ -64,7 +64,9 @@ async fn twenty_kills_cost_a_piece_per_open_layer_each() {
             tokio::select! {
                 biased;
                 () = reached => {}
-                pulled = stage.try_pull(0) => panic!("seed {seed}: the pull ended before byte {offset}: {pulled:?}"),
+                pulled = stage.try_pull(0) => {
+                    panic!("seed {seed}: the pull ended before byte {offset}: {pulled:?}")
+                }
             }
         }
         let agent = stage.agent_mut(0);

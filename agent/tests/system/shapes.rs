@@ -249,8 +249,17 @@ async fn a_foreign_layer_is_not_anothers_blob() {
         let urls = ["https://example.org/layer"];
         let manifest = json!({
             "schemaVersion": 2, "mediaType": MANIFEST_TYPE,
-            "config": {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": config, "size": 2},
-            "layers": [{"mediaType": kind, "digest": secret_digest, "size": secret.len(), "urls": urls}],
+            "config": {
+                "mediaType": "application/vnd.oci.image.config.v1+json",
+                "digest": config,
+                "size": 2,
+            },
+            "layers": [{
+                "mediaType": kind,
+                "digest": secret_digest,
+                "size": secret.len(),
+                "urls": urls,
+            }],
         });
         let (tag, manifest) = (
             "/v2/open/manifests/latest",

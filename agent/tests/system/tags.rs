@@ -51,7 +51,12 @@ async fn start(agents: usize) -> (Stage, Origin) {
 
 /// Pushes a new image under a tag and returns its manifest.
 async fn push(way: &Way, tag: &str, number: &str) -> Bytes {
-    let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "layers": [], "annotations": {"n": number}});
+    let manifest = json!({
+        "schemaVersion": 2,
+        "mediaType": MANIFEST_TYPE,
+        "layers": [],
+        "annotations": {"n": number},
+    });
     let manifest = Bytes::from(manifest.to_string());
     let headers = [ALICE[0], ("content-type", MANIFEST_TYPE)];
     let pushed = wire::send_body(way, Method::PUT, tag, &headers, manifest.clone()).await;

@@ -74,17 +74,30 @@ pub(crate) struct Settings {
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=NODES_MAX))]
     pub(crate) nodes: usize,
     /// Link rate of every node, in each direction
-    #[arg(long, value_name = "MBPS", default_value_t = 100, value_parser = value_parser!(u32).range(1..=RATE_MAX))]
+    #[arg(
+        long,
+        value_name = "MBPS",
+        default_value_t = 100,
+        value_parser = value_parser!(u32).range(1..=RATE_MAX)
+    )]
     pub(crate) rate: u32,
     /// Link rate of the registry
-    #[arg(long, value_name = "MBPS", default_value_t = 100, value_parser = value_parser!(u32).range(1..=RATE_MAX))]
+    #[arg(
+        long,
+        value_name = "MBPS",
+        default_value_t = 100,
+        value_parser = value_parser!(u32).range(1..=RATE_MAX)
+    )]
     pub(crate) registry_rate: u32,
     /// TCP congestion control for all hosts: cubic, bbr, or any other that the kernel has
     #[arg(long, value_name = "NAME", default_value = CONGESTION)]
     pub(crate) congestion: String,
     /// Layer sizes, such as 8x16M or 40K,2x1M,3M
     #[arg(long, value_name = "LAYERS", value_parser = layers, default_value = "8x16M")]
-    #[arg(default_value_ifs([("mode", "small", "40K,160K,512K,1M,2M,3M"), ("mode", "partial", "10x8M")]))]
+    #[arg(default_value_ifs([
+        ("mode", "small", "40K,160K,512K,1M,2M,3M"),
+        ("mode", "partial", "10x8M"),
+    ]))]
     pub(crate) image: LayersBytes,
     /// Runs per contestant; by default 5, or in `slow` enough for each node to be slow once
     #[arg(long)]
@@ -97,7 +110,12 @@ pub(crate) struct Settings {
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     /// Start clients at random times within this many milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 0, value_parser = value_parser!(u64).range(..=SPREAD_MAX))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 0,
+        value_parser = value_parser!(u64).range(..=SPREAD_MAX)
+    )]
     pub(crate) spread: u64,
     /// Nodes per wave in `rolling`; 4 by default
     #[arg(long, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
@@ -109,10 +127,20 @@ pub(crate) struct Settings {
     #[arg(long)]
     pub(crate) json: bool,
     /// Path of the agent binary
-    #[arg(long, value_name = "FILE", default_value_os_t = beside("darter"), value_parser = absolute)]
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value_os_t = beside("darter"),
+        value_parser = absolute
+    )]
     pub(crate) darter: PathBuf,
     /// Directory to search for rqbit, in addition to PATH
-    #[arg(long, value_name = "DIR", default_value_os_t = beside("../tools/bin"), value_parser = absolute)]
+    #[arg(
+        long,
+        value_name = "DIR",
+        default_value_os_t = beside("../tools/bin"),
+        value_parser = absolute
+    )]
     pub(crate) tools: PathBuf,
 }
 
@@ -151,20 +179,20 @@ impl Settings {
         match self.mode {
             Mode::Single if self.nodes != 1 => bail!("--nodes {} is not single", self.nodes),
             Mode::Warm if self.nodes < 2 => {
-                bail!("warm wants two nodes at least: one has the image, the others want it")
+                bail!("warm needs at least two nodes: one has the image, the others pull it")
             }
             Mode::Fail | Mode::Slow if self.nodes < NODES_MIN_OF_TWO => {
-                bail!("fail and slow want {NODES_MIN_OF_TWO} nodes at least: two are picked")
+                bail!("fail and slow need at least {NODES_MIN_OF_TWO} nodes: two are picked")
             }
             Mode::Partial if self.image.len() < 2 => {
-                bail!("partial wants two layers at least: the nodes have all but the last")
+                bail!("partial needs at least two layers: the nodes have all but the last")
             }
             Mode::Rolling if self.spread > 0 => {
-                bail!("--spread does not go with rolling: there, a wave begins together")
+                bail!("--spread cannot be used with rolling: each wave starts together")
             }
             // Other contestants have no agents to kill and cannot report unread bytes.
             Mode::Warm | Mode::Fail | Mode::Partial if others => {
-                bail!("--against does not go with warm, fail and partial: they are about agents")
+                bail!("--against cannot be used with warm, fail or partial: they need agents")
             }
             mode if mode != Mode::Rolling && self.wave.is_some() => bail!("--wave is for rolling"),
             _ => Ok(()),
@@ -219,7 +247,7 @@ fn layers(text: &str) -> Result<LayersBytes, String> {
             .filter(|count| (1..=LAYERS_MAX).contains(count));
         let (Some(bytes), Some(count)) = (bytes, count) else {
             return Err(format!(
-                "layers are wanted as in 8x16M or 40K,3M, not {part:?}"
+                "expected layer sizes such as 8x16M or 40K,3M, not {part:?}"
             ));
         };
         all.extend(std::iter::repeat_n(bytes, count));
@@ -289,8 +317,9 @@ mod tests {
 
     #[test]
     fn options_replace_what_is_usual() {
-        let line = "cold --nodes 50 --rate 20 --registry-rate 90 --image 1x32M --runs 2 --against direct,rqbit --seed 7 \
-                    --spread 1000 --repeats 0 --congestion bbr --json --darter /d --tools /t";
+        let line = "cold --nodes 50 --rate 20 --registry-rate 90 --image 1x32M --runs 2 --against \
+            direct,rqbit --seed 7 --spread 1000 --repeats 0 --congestion bbr --json --darter /d \
+            --tools /t";
         let settings = parse(line).unwrap();
         assert_eq!(
             (

@@ -46,8 +46,8 @@ impl Contestant {
             Self::Rqbit if beside.is_file() => Ok(beside),
             Self::Rqbit if installed("rqbit") => Ok("rqbit".into()),
             Self::Rqbit => Err(format!(
-                "rqbit is not installed: cargo install rqbit --version 9.1.0 --locked --no-default-features \
-                 --features rust-tls --root {}",
+                "rqbit is not installed: cargo install rqbit --version 9.1.0 --locked \
+                 --no-default-features --features rust-tls --root {}",
                 tools.parent().unwrap_or(tools).display()
             )),
         }

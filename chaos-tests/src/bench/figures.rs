@@ -130,7 +130,8 @@ impl Measured {
             "peer_bytes": self.peer_bytes,
             "cpu_s": rounded(self.cpu),
             "cpu_kernel_s": rounded(self.cpu_kernel),
-            "cpu_s_per_gib_from_peers": peer_bytes.map(|bytes| rounded(self.cpu * GIB / bytes as f64)),
+            "cpu_s_per_gib_from_peers":
+                peer_bytes.map(|bytes| rounded(self.cpu * GIB / bytes as f64)),
             "peak_rss_mib": self.peak_memory_bytes.map(|bytes| rounded(bytes as f64 / MIB)),
             "own_share": rounded(self.own_share),
             "machine_share": rounded(self.machine_share),
@@ -326,7 +327,14 @@ mod tests {
 
     #[test]
     fn medians_are_taken_figure_by_figure() {
-        let run = |last, first_byte: Option<f64>| json!({"run": 1, "last_s": last, "first_byte_s": first_byte, "a": "b"});
+        let run = |last, first_byte: Option<f64>| {
+            json!({
+                "run": 1,
+                "last_s": last,
+                "first_byte_s": first_byte,
+                "a": "b",
+            })
+        };
         let runs = [run(3.0, None), run(1.0, Some(5.0)), run(2.0, Some(7.0))];
         assert_eq!(
             json!(medians(&runs.each_ref())),

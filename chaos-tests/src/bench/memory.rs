@@ -42,7 +42,7 @@ impl Hold {
             && let Err(error) = fs::write(REPORTED_ORDER, NO_ORDER)
         {
             eprintln!(
-                "bench: free memory goes back to this machine's host meanwhile, and is slow to come: {error}"
+                "bench: cannot disable free page reporting, so new memory may be slow: {error}"
             );
         }
         Self { before }
@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn the_kernel_tells_what_is_available() {
-        let text = "MemTotal:       24683520 kB\nMemFree:          184320 kB\nMemAvailable:     20971520 kB\n";
+        let text = "MemTotal:       24683520 kB\nMemFree:          184320 kB\n\
+            MemAvailable:     20971520 kB\n";
         assert_eq!(available_bytes(text), Some(20 << 30));
         assert_eq!(available_bytes("MemTotal: 1 kB\n"), None);
     }

@@ -165,7 +165,12 @@ fn summary(settings: &Settings, entrants: &[Entrant], kept: &[Vec<Value>]) -> Ve
         extend(&mut line, head(settings, entrant));
         extend(
             &mut line,
-            json!({"summary": "medians", "runs": runs.len(), "runs_busy": busy, "runs_counted": counted.len()}),
+            json!({
+                "summary": "medians",
+                "runs": runs.len(),
+                "runs_busy": busy,
+                "runs_counted": counted.len(),
+            }),
         );
         lines.push(line);
         let Some((subject, own)) = &first else {

@@ -50,7 +50,7 @@ struct Args {
 fn main() -> Result<ExitCode> {
     let args = Args::parse();
     if let Err(problems) = args.scenario.check() {
-        bail!("this cannot be played:\n  {}", problems.join("\n  "));
+        bail!("invalid scenario:\n  {}", problems.join("\n  "));
     }
     let begun = Instant::now();
     let report = if let Some(sweep) = &args.sweep {

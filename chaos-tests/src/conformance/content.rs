@@ -125,7 +125,9 @@ impl Made {
         let empty = Content::new("empty descriptor", EMPTY.0, EMPTY.1);
         let artifact = json!({
             "schemaVersion": 2, "mediaType": IMAGE, "artifactType": ARTIFACT,
-            "config": empty.descriptor(), "layers": [empty.descriptor()], "subject": image.descriptor(),
+            "config": empty.descriptor(),
+            "layers": [empty.descriptor()],
+            "subject": image.descriptor(),
         });
         let artifact = Content::json("artifact", IMAGE, &artifact);
         Self {

@@ -81,7 +81,11 @@ impl Agent {
             // The lab must run on a nearly full disk too.
             "cache": {"dir": dir.join("cache"), "min_free": "1%"},
             "registry_mirror": {"remote": format!("{scheme}://{}", registry.name)},
-            "hijack": {"cert": dir.join("ca.crt"), "key": dir.join("ca.key"), "hosts": [registry.name]},
+            "hijack": {
+                "cert": dir.join("ca.crt"),
+                "key": dir.join("ca.key"),
+                "hosts": [registry.name],
+            },
             "registries": {registry.name: trust},
         });
         merge(&mut config, extra);

@@ -47,7 +47,8 @@ impl Containerd {
             .map(|ca| format!("ca = {:?}\n", ca.display().to_string()))
             .unwrap_or_default();
         let mirror = format!(
-            "server = \"https://{registry}\"\n[host.\"{mirror}\"]\ncapabilities = [\"pull\", \"resolve\"]\n{trust}"
+            "server = \"https://{registry}\"\n[host.\"{mirror}\"]\n\
+             capabilities = [\"pull\", \"resolve\"]\n{trust}"
         );
         etc.write(&format!("{HOSTS}/{registry}/hosts.toml"), &mirror)?;
         Self::start_configured(world, host, &etc).await
@@ -60,8 +61,8 @@ impl Containerd {
             |file: &str| serde_json::Value::from(dir.join(file).to_string_lossy().into_owned());
         // A JSON string is also a valid TOML string.
         Ok(format!(
-            "version = 2\nroot = {}\nstate = {}\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n\
-             [grpc]\naddress = {}\n[ttrpc]\naddress = {}\n\
+            "version = 2\nroot = {}\nstate = {}\ndisabled_plugins = \
+             [\"io.containerd.grpc.v1.cri\"]\n[grpc]\naddress = {}\n[ttrpc]\naddress = {}\n\
              [plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"/etc/{HOSTS}\"\n",
             path("root"),
             path("state"),

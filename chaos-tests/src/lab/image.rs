@@ -141,7 +141,10 @@ impl Image {
             "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
             "os": "linux",
             "config": run,
-            "rootfs": {"type": "layers", "diff_ids": layers.iter().map(|layer| &layer.digest).collect::<Vec<_>>()},
+            "rootfs": {
+                "type": "layers",
+                "diff_ids": layers.iter().map(|layer| &layer.digest).collect::<Vec<_>>(),
+            },
         });
         let config = Self::store(store, config.to_string().as_bytes())?;
         let manifest = json!({

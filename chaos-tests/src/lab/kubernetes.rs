@@ -232,9 +232,15 @@ impl Kubernetes {
         let server = format!("https://{}", self.host.address);
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": name,
-            "clusters": [{"name": "lab", "cluster": {"server": server, "certificate-authority": self.certificates.ca}}],
+            "clusters": [{
+                "name": "lab",
+                "cluster": {"server": server, "certificate-authority": self.certificates.ca},
+            }],
             "users": [{"name": name, "user": {"tokenFile": token_file}}],
-            "contexts": [{"name": name, "context": {"cluster": "lab", "user": name, "namespace": NAMESPACE}}],
+            "contexts": [{
+                "name": name,
+                "context": {"cluster": "lab", "user": name, "namespace": NAMESPACE},
+            }],
         });
         let file = self.dir.join(format!("{name}.kubeconfig"));
         fs::write(&file, config.to_string())?;

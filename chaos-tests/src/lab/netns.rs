@@ -267,7 +267,8 @@ exec "$@""#;
             .join(",");
         let chain = |hook: &str, end: &str| {
             format!(
-                "chain {hook} {{\n type filter hook {hook} priority 0\n ip {end} {{ {others} }} drop\n }}\n"
+                "chain {hook} {{\n type filter hook {hook} priority 0\n ip {end} {{ {others} }} \
+                 drop\n }}\n"
             )
         };
         let rules = format!(
@@ -290,8 +291,8 @@ exec "$@""#;
     /// Drops a random `percent` of the UDP datagrams that arrive at `port`, and counts them.
     pub(crate) async fn lose(&self, port: u16, percent: u8) -> Result<()> {
         let rules = format!(
-            "table inet lossy {{\n counter {ARRIVED} {{ }}\n counter {LOST} {{ }}\n chain input {{\n \
-             type filter hook input priority 0\n udp dport {port} counter name {ARRIVED}\n \
+            "table inet lossy {{\n counter {ARRIVED} {{ }}\n counter {LOST} {{ }}\n chain input \
+             {{\n type filter hook input priority 0\n udp dport {port} counter name {ARRIVED}\n \
              udp dport {port} numgen random mod 100 < {percent} counter name {LOST} drop\n }}\n}}\n"
         );
         self.run("nft").arg(rules).output().await.map(drop)

@@ -84,7 +84,11 @@ impl Node {
         )?;
         let pods = format!("10.82.{}.0/24", host.address.octets()[3]);
         host.lead_to(&pods).await?;
-        let addresses = json!({"type": "host-local", "ranges": [[{"subnet": pods}]], "routes": [{"dst": "0.0.0.0/0"}]});
+        let addresses = json!({
+            "type": "host-local",
+            "ranges": [[{"subnet": pods}]],
+            "routes": [{"dst": "0.0.0.0/0"}],
+        });
         let bridge =
             json!({"type": "bridge", "bridge": "cni0", "isGateway": true, "ipam": addresses});
         let network = json!({"cniVersion": "0.4.0", "name": "lab", "plugins": [bridge]});
@@ -156,10 +160,16 @@ impl Node {
             "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
             "authentication": {"anonymous": {"enabled": true}, "webhook": {"enabled": false}},
             "authorization": {"mode": "AlwaysAllow"},
-            "cgroupDriver": "cgroupfs", "cgroupRoot": format!("/{}", self.cgroup), "enforceNodeAllocatable": [],
+            "cgroupDriver": "cgroupfs",
+            "cgroupRoot": format!("/{}", self.cgroup),
+            "enforceNodeAllocatable": [],
             "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
             // The machine's disk may be full.
-            "evictionHard": {"memory.available": "50Mi", "nodefs.available": "1%", "imagefs.available": "1%"},
+            "evictionHard": {
+                "memory.available": "50Mi",
+                "nodefs.available": "1%",
+                "imagefs.available": "1%",
+            },
             "imageGCHighThresholdPercent": 100, "failSwapOn": false, "registerWithTaints": taints,
         });
         self.etc

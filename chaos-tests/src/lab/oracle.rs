@@ -38,7 +38,8 @@ impl ColdPull {
         let peer_share_min = (nodes - 1.0) / nodes - PEER_SHARE_SLACK;
         ensure!(
             self.registry_share() <= REGISTRY_SHARE_MAX,
-            "the registry sent {:.3} x the image, at most {REGISTRY_SHARE_MAX} is allowed: {self:?}",
+            "the registry sent {:.3} x the image, at most {REGISTRY_SHARE_MAX} is allowed: \
+             {self:?}",
             self.registry_share()
         );
         ensure!(

@@ -114,7 +114,10 @@ impl Registry {
             None
         } else {
             let certificates = RegistryCertificates::generate(&dir, &[host.address])?;
-            config["http"]["tls"] = serde_json::json!({"certificate": certificates.certificate, "key": certificates.key});
+            config["http"]["tls"] = serde_json::json!({
+                "certificate": certificates.certificate,
+                "key": certificates.key,
+            });
             Some(certificates.ca)
         };
         if access == Access::Password {
@@ -259,7 +262,9 @@ mod tests {
     fn counts_the_bodies_of_blobs_and_requests_of_every_kind() {
         let line = |method: &str, uri: &str, status: u64, bytes: u64| {
             serde_json::json!({
-                "http.request.method": method, "http.request.uri": uri, "http.response.status": status,
+                "http.request.method": method,
+                "http.request.uri": uri,
+                "http.response.status": status,
                 "http.response.written": bytes, "msg": "response completed"
             })
             .to_string()

@@ -99,7 +99,8 @@ cd "$root"
 pivot_root . before
 mount --make-rshared /
 umount -l /before
-exec env -i container=lab PATH=/usr/bin:/bin:/usr/sbin:/sbin /lib/systemd/systemd --system --unit=lab.target --log-target=journal"#;
+exec env -i container=lab PATH=/usr/bin:/bin:/usr/sbin:/sbin \
+    /lib/systemd/systemd --system --unit=lab.target --log-target=journal"#;
 
 /// Removes the cgroup $2 and its children.
 const CLEAR: &str = r#"set -e
@@ -134,7 +135,10 @@ impl Systemd {
         let hijack =
             json!({"cert": "/etc/darter/ca.crt", "key": "/etc/darter/ca.key", "hosts": [REGISTRY]});
         let config = json!({
-            "node": {"advertise": advertise}, "cache": {"min_free": "1%"}, "discovery": [], "hijack": hijack
+            "node": {"advertise": advertise},
+            "cache": {"min_free": "1%"},
+            "discovery": [],
+            "hijack": hijack,
         });
         fs::write(etc.join("config.yaml"), config.to_string())?;
         fs::copy(super::cluster::secret(world).await?, etc.join("secret"))?;

@@ -48,8 +48,8 @@ pub fn run(
     }
     std::fs::create_dir_all(out).with_context(|| format!("{} cannot be made", out.display()))?;
     let mut table = String::from(
-        "option,value,seed,bound_s,last,p99,p50,egress,registry_requests,control,wasted,fallbacks,first_byte_p50_s,first_byte_max_s,\
-         stall_p50_s,stall_max_s\n",
+        "option,value,seed,bound_s,last,p99,p50,egress,registry_requests,control,wasted,fallbacks,\
+         first_byte_p50_s,first_byte_max_s,stall_p50_s,stall_max_s\n",
     );
     let mut points: Vec<(f64, Report)> = Vec::new();
     for (position, (value, scenario)) in scenarios.iter().enumerate() {
@@ -62,7 +62,8 @@ pub fn run(
                 &mut |_, _| (),
             );
             let row = format!(
-                "{option},{value},{seed},{:.3},{:.4},{:.4},{:.4},{:.4},{},{:.6},{:.6},{},{:.3},{:.3},{:.3},{:.3}",
+                "{option},{value},{seed},{:.3},{:.4},{:.4},{:.4},{:.4},{},{:.6},{:.6},{},{:.3},\
+                 {:.3},{:.3},{:.3}",
                 report.bound_s,
                 report.last,
                 report.p99,

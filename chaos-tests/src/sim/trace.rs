@@ -77,22 +77,22 @@ pub fn replay(
     let mut lines = from.lines();
     let first = lines.next().context("the record is empty")??;
     let head: Head =
-        serde_json::from_str(&first).context("the first line of a record says what was played")?;
+        serde_json::from_str(&first).context("the first line of the record is not a scenario")?;
     head.scenario
         .check()
         .map_err(|problems| anyhow::anyhow!("{}", problems.join("; ")))?;
     let mut world = World::new(&head.scenario);
     if world.plan != head.plan {
-        bail!("something else is drawn from this seed than was recorded");
+        bail!("this seed yields a different plan than the recorded one");
     }
     while let Some((at, event)) = world.advance() {
         let happens = line(at, &event);
         match lines.next().transpose()? {
             Some(recorded) if recorded == happens => {}
             Some(recorded) => {
-                bail!("something else happens:\n  recorded {recorded}\n  now      {happens}")
+                bail!("the replay diverges:\n  recorded {recorded}\n  now      {happens}")
             }
-            None => bail!("the record ends, and still something happens:\n  {happens}"),
+            None => bail!("the record ends before the run does:\n  {happens}"),
         }
         if filter.is_over(at) {
             return Ok(None);
@@ -103,7 +103,7 @@ pub fn replay(
         world.happen(event);
     }
     match lines.next().transpose()? {
-        Some(recorded) => bail!("nothing happens any more, and more is recorded:\n  {recorded}"),
+        Some(recorded) => bail!("the run ends before the record does:\n  {recorded}"),
         None => Ok(Some(Report::of(&world))),
     }
 }

@@ -359,7 +359,12 @@ impl Store {
             manifests.filter(|(_, manifest)| manifest.value["subject"]["digest"] == digest);
         let descriptors = referring.map(|(digest, manifest)| {
             let kind = &manifest.value["artifactType"];
-            json!({"mediaType": manifest.media_type, "digest": digest, "size": manifest.bytes.len(), "artifactType": kind})
+            json!({
+                "mediaType": manifest.media_type,
+                "digest": digest,
+                "size": manifest.bytes.len(),
+                "artifactType": kind,
+            })
         });
         let some: Vec<_> = descriptors
             .filter(|it| kind.is_none_or(|kind| it["artifactType"] == kind))

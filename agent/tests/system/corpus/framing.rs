@@ -42,7 +42,8 @@ pub(super) const CASES: &[(&str, Want)] = &[
         LAST,
     ),
     (
-        "{P}transfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\nhost: evil\r\nauthorization: evil\r\n\r\n",
+        "{P}transfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\nhost: evil\r\n\
+         authorization: evil\r\n\r\n",
         LAST,
     ),
     (
@@ -117,7 +118,8 @@ pub(super) const CASES: &[(&str, Want)] = &[
         BAD,
     ),
     (
-        "{P}content-length: 1\r\ntransfer-encoding: chunked\r\ncontent-length: 2\r\n\r\n0\r\n\r\n{S}",
+        "{P}content-length: 1\r\ntransfer-encoding: chunked\r\ncontent-length: 2\r\n\r\n0\r\n\r\n\
+         {S}",
         BAD,
     ),
     (
@@ -161,7 +163,8 @@ pub(super) const CASES: &[(&str, Want)] = &[
         BAD,
     ),
     (
-        "{P}content-length: 5\r\n\r\nhello{P}content-length: 5\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n{S}",
+        "{P}content-length: 5\r\n\r\nhello{P}content-length: 5\r\n\
+         transfer-encoding: chunked\r\n\r\n0\r\n\r\n{S}",
         BAD,
     ),
     (
@@ -228,7 +231,8 @@ pub(super) const CASES: &[(&str, Want)] = &[
         Exactly(&[200, 400]),
     ),
     (
-        "{P}connection: transfer-encoding\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
+        "{P}connection: transfer-encoding\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n\
+         0\r\n\r\n",
         LAST,
     ),
     (
@@ -367,7 +371,8 @@ pub(super) const CASES: &[(&str, Want)] = &[
     ("{G}connection: upgrade\r\nupgrade: websocket\r\n\r\n", LAST),
     ("{G}upgrade: websocket\r\n\r\n{S}", LAST),
     (
-        "{G}connection: Upgrade, HTTP2-Settings\r\nupgrade: h2c\r\nhttp2-settings: AAMAAABkAAQAAP__\r\n\r\n",
+        "{G}connection: Upgrade, HTTP2-Settings\r\nupgrade: h2c\r\n\
+         http2-settings: AAMAAABkAAQAAP__\r\n\r\n",
         LAST,
     ),
     (
@@ -375,7 +380,8 @@ pub(super) const CASES: &[(&str, Want)] = &[
         LAST,
     ),
     (
-        "{G}connection: keep-alive, te, x-hop\r\nkeep-alive: timeout=9\r\nte: trailers\r\nx-hop: 1\r\n\r\n",
+        "{G}connection: keep-alive, te, x-hop\r\nkeep-alive: timeout=9\r\nte: trailers\r\n\
+         x-hop: 1\r\n\r\n",
         SERVED,
     ),
     ("{G}proxy-connection: keep-alive\r\n\r\n", SERVED),

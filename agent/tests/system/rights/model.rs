@@ -148,7 +148,11 @@ impl Scene {
             _ => return,
         };
         let site = *[Site::Named, Site::Unnamed].choose(&mut self.rng).unwrap();
-        let order = json!({"type": kind, "url": self.origin(site).url(&path), "headers": {"Authorization": USERS[0]}});
+        let order = json!({
+            "type": kind,
+            "url": self.origin(site).url(&path),
+            "headers": {"Authorization": USERS[0]},
+        });
         let headers = [("content-type", "application/json")];
         let way = self.stage.admin_port(agent);
         let reply = wire::send_body(

@@ -58,15 +58,16 @@ impl Nginx {
             .collect();
         let (blobs, certificate, key) = (blobs.display(), certificate.display(), key.display());
         let served = format!(
-            "location = /v2/ {{ return 200; }}\n\
-             location ~ \"^/v2/.+/blobs/sha256:([0-9a-f]+)$\" {{ alias {blobs}/$1; default_type application/octet-stream; }}\n"
+            "location = /v2/ {{ return 200; }}\nlocation ~ \"^/v2/.+/blobs/sha256:([0-9a-f]+)$\" \
+             {{ alias {blobs}/$1; default_type application/octet-stream; }}\n"
         );
         let config = format!(
-            "daemon off;\nmaster_process off;\npid {shown}/pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{\n\
-             {temporary}access_log off;\nsendfile on;\ntcp_nopush on;\nssl_certificate {certificate};\n\
-             ssl_certificate_key {key};\nssl_protocols TLSv1.3;\n\
+            "daemon off;\nmaster_process off;\npid {shown}/pid;\nerror_log {shown}/error.log;\n\
+             events {{}}\nhttp {{\n{temporary}access_log off;\nsendfile on;\ntcp_nopush on;\n\
+             ssl_certificate {certificate};\nssl_certificate_key {key};\nssl_protocols TLSv1.3;\n\
              server {{\nlisten {address}:{TLS} ssl;\nlisten {address}:{PLAIN};\n{served}}}\n\
-             server {{\nlisten {address}:{LIMITED} ssl;\nlimit_rate {LIMITED_MIB_PER_S}m;\n{served}}}\n}}\n"
+             server {{\nlisten {address}:{LIMITED} ssl;\nlimit_rate {LIMITED_MIB_PER_S}m;\n\
+             {served}}}\n}}\n"
         );
         let file = dir.join("nginx.conf");
         fs::write(&file, config)?;

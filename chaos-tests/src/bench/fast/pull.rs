@@ -22,7 +22,8 @@ const DEADLINE: Duration = Duration::from_secs(180);
 
 /// Stores and hashes a file, as the agent does. Debian's sha256sum is four times slower than
 /// openssl.
-const DIRECT: &str = "set -o pipefail; curl -sS --fail --cacert \"$1\" \"$2\" | tee \"$3\" | openssl dgst -sha256 -r";
+const DIRECT: &str = "set -o pipefail; curl -sS --fail --cacert \"$1\" \"$2\" | tee \"$3\" | \
+    openssl dgst -sha256 -r";
 
 pub(super) enum Client<'a> {
     /// curl, tee and openssl, which write files to a directory.

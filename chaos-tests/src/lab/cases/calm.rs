@@ -74,9 +74,10 @@ async fn undisturbed(
     let counted = crowd.cluster.metrics().await?;
     let all = |count: fn(&Metrics) -> u64| counted.values().map(count).sum::<u64>() as f64;
     let figures = format!(
-        "{nodes} nodes at {megabits} Mb/s: origin {share:.3} x the image in {} responses, {again} bytes of them \
-         again; the last after {:.2} x the bound of {bound:.1} s ({took:.1} s with the start of the clients); {served}; \
-         peers sent {:.3} x what arrived; cores {busy:.0} % busy",
+        "{nodes} nodes at {megabits} Mb/s: origin {share:.3} x the image in {} responses, {again} \
+         bytes of them again; the last after {:.2} x the bound of {bound:.1} s ({took:.1} s with \
+         the start of the clients); {served}; peers sent {:.3} x what arrived; cores {busy:.0} % \
+         busy",
         by_origin.responses,
         served.took.as_secs_f64() / bound,
         all(Metrics::bytes_to_peers) / all(Metrics::bytes_from_peers),

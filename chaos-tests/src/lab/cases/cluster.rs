@@ -157,7 +157,8 @@ async fn play(world: &mut World, nodes: &mut Vec<Node>) -> Result<String> {
         "at once"
     };
     Ok(format!(
-        "two nodes take one copy {line}, also with full disks, and a new one none; uninstalled, nothing is left"
+        "two nodes take one copy {line}, also with full disks, and a new one none; uninstalled, \
+         nothing is left"
     ))
 }
 
@@ -216,7 +217,8 @@ async fn install(cluster: &Kubernetes, registry: &Registry, ca: &Path) -> Result
 
 /// Returns the message of the chart's containerd init container on a node.
 async fn told(cluster: &Kubernetes, node: &str) -> Result<String> {
-    let message = "jsonpath={.items[*].status.initContainerStatuses[?(@.name==\"containerd\")].state.terminated.message}";
+    let message = "jsonpath={.items[*].status.initContainerStatuses[?(@.name==\"containerd\")].\
+        state.terminated.message}";
     let on = format!("spec.nodeName={node}");
     let asked = [
         "-n",
@@ -246,7 +248,9 @@ async fn roll_out(
         json!({"hostNetwork": true, "terminationGracePeriodSeconds": 1, "containers": [container]});
     cluster
         .apply(&[json!({
-            "apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "app", "namespace": "default"},
+            "apiVersion": "apps/v1",
+            "kind": "DaemonSet",
+            "metadata": {"name": "app", "namespace": "default"},
             "spec": {
                 "selector": {"matchLabels": labels},
                 "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}},

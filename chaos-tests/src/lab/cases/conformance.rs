@@ -120,7 +120,8 @@ fn summary(own: &[Verdict], ways: &str) -> Result<String> {
     );
     let rest = own.len() - conforming - violating.len();
     Ok(format!(
-        "{} cases, {conforming} conform, {rest} not supported, the registry violates {violating:?}; equal {ways}",
+        "{} cases, {conforming} conform, {rest} not supported, the registry violates \
+         {violating:?}; equal {ways}",
         own.len()
     ))
 }

@@ -214,7 +214,8 @@ impl std::fmt::Display for Served {
         let (took, first_byte) = (self.took.as_secs_f64(), self.first_byte.as_secs_f64());
         write!(
             f,
-            "{took:.1} s, stalls p50 {half:.2} p99 {most:.2} max {all:.2} s, first byte {first_byte:.2} s"
+            "{took:.1} s, stalls p50 {half:.2} p99 {most:.2} max {all:.2} s, first byte \
+             {first_byte:.2} s"
         )
     }
 }

@@ -97,7 +97,8 @@ pub(super) async fn stalls(world: &mut World) -> Result<String> {
         "the agent took {memory} bytes more while the disk stood still"
     );
     Ok(format!(
-        "an upload took {:.1} s while the disk stood still for {} s, and {} MiB of memory; its own client had everything after {:.1} s",
+        "an upload took {:.1} s while the disk stood still for {} s, and {} MiB of memory; its own \
+         client had everything after {:.1} s",
         upload.as_secs_f64(),
         STALL.as_secs(),
         memory >> 20,

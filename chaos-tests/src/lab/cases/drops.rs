@@ -64,8 +64,9 @@ pub(super) async fn drops(world: &mut World) -> Result<String> {
     });
     let percent = lost as f64 / arrived as f64 * 100.0;
     let figures = format!(
-        "{NODES} agents, {lost} of {arrived} datagrams lost ({percent:.2} %) in {lasted:.0} s, nobody taken for dead, all \
-         know all; the agents used {used:.0} s of CPU, {:.2} % of a core each",
+        "{NODES} agents, {lost} of {arrived} datagrams lost ({percent:.2} %) in {lasted:.0} s, \
+         nobody taken for dead, all know all; the agents used {used:.0} s of CPU, {:.2} % of a \
+         core each",
         used / lasted / NODES as f64 * 100.0
     );
     ensure!(

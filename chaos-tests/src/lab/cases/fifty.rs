@@ -88,8 +88,9 @@ pub(super) async fn fifty(world: &mut World) -> Result<String> {
         .await
         .context("after the split")?;
     Ok(format!(
-        "{NODES} agents: all known {known:.1?} after the last gossip socket (which came {listening:.1?} after the first process); \
-         a death known to all after {death:.1?}, its return after {back:.1?}; halves declared dead after {parted:.1?}, all known \
-         again {healed:.1?} after the split"
+        "{NODES} agents: all known {known:.1?} after the last gossip socket (which came \
+         {listening:.1?} after the first process); a death known to all after {death:.1?}, its \
+         return after {back:.1?}; halves declared dead after {parted:.1?}, all known again \
+         {healed:.1?} after the split"
     ))
 }

@@ -260,8 +260,9 @@ pub(super) async fn dfget(world: &mut World) -> Result<String> {
     compare(&source.dir.join("other"), &folders[..1]).context("after a kill")?;
     let again = share(&cluster, BYTES).await? - cold - 1.0;
     let figures = format!(
-        "{NODES} hosts at {MEGABITS} Mb/s took {} MiB with dfget: {cold:.3} copies from the source, the last after {late:.2} x \
-         the bound of {bound:.1} s; killed at half and called again, {again:.2} of the file came twice ({})",
+        "{NODES} hosts at {MEGABITS} Mb/s took {} MiB with dfget: {cold:.3} copies from the \
+         source, the last after {late:.2} x the bound of {bound:.1} s; killed at half and called \
+         again, {again:.2} of the file came twice ({})",
         BYTES >> 20,
         said.lines().last().unwrap_or_default()
     );
@@ -302,8 +303,8 @@ pub(super) async fn unmeasured(world: &mut World) -> Result<String> {
     let copies =
         origin.covered(std::slice::from_ref(file)).await?.sent_bytes as f64 / file.bytes as f64;
     let figures = format!(
-        "{NODES} hosts at {MEGABITS} Mb/s took {} MiB of unknown length: {copies:.3} copies from the source, the last after \
-         {late:.2} x the bound of {bound:.1} s",
+        "{NODES} hosts at {MEGABITS} Mb/s took {} MiB of unknown length: {copies:.3} copies from \
+         the source, the last after {late:.2} x the bound of {bound:.1} s",
         BYTES >> 20
     );
     ensure!(copies <= SHARE_MAX && late <= LATE_MAX, "{figures}");

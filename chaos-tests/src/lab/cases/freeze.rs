@@ -55,7 +55,8 @@ pub(super) async fn freeze(world: &mut World) -> Result<String> {
         "origin {share_after:.3} x after the thaw, before: {others}"
     );
     Ok(format!(
-        "three frozen at {:.0} % for {:.0} s: {others}; they finished {took:.1} s later, origin {share_after:.3} x",
+        "three frozen at {:.0} % for {:.0} s: {others}; they finished {took:.1} s later, origin \
+         {share_after:.3} x",
         share * 100.0,
         lasted.as_secs_f64()
     ))

@@ -61,7 +61,8 @@ pub(super) async fn idle(world: &mut World) -> Result<String> {
         memory = memory.max(cpu::memory_bytes(agent.pid()?)?);
     }
     let figures = format!(
-        "each of {NODES} agents at rest takes {:.2} % of a core, {:.1} MiB at most and {bytes:.0} bytes a second",
+        "each of {NODES} agents at rest takes {:.2} % of a core, {:.1} MiB at most and {bytes:.0} \
+         bytes a second",
         core * 100.0,
         memory as f64 / f64::from(1 << 20)
     );

@@ -95,7 +95,8 @@ pub(super) async fn imported(world: &mut World) -> Result<String> {
         &name,
     )
     .await?;
-    Ok("containerd pulled an import beside a registry that lacks it; containerd, docker and skopeo a later one without any".to_owned())
+    Ok("containerd pulled an import beside a registry that lacks it; containerd, docker and skopeo \
+        a later one without any".to_owned())
 }
 
 /// Returns whether the output of `darter images` contains `text`.

@@ -62,7 +62,11 @@ fn slice(name: &str, kind: &str, addresses: &[String]) -> Value {
         .map(|address| json!({"addresses": [address], "conditions": {"ready": true}}));
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": kind,
-        "metadata": {"name": name, "namespace": "kube-system", "labels": {"kubernetes.io/service-name": "darter"}},
+        "metadata": {
+            "name": name,
+            "namespace": "kube-system",
+            "labels": {"kubernetes.io/service-name": "darter"},
+        },
         "ports": [{"name": "gossip", "port": GOSSIP_PORT, "protocol": "UDP"}],
         "endpoints": endpoints.collect::<Vec<_>>(),
     })
@@ -157,7 +161,10 @@ pub(super) async fn kubernetes(world: &mut World) -> Result<String> {
 
     // The same members through DNS: more than fit into a response with their ports, then IPv6.
     let dns = cluster.dns(world)?;
-    let name = json!({"name": "darter.kube-system.svc.cluster.local", "servers": [servers.address.to_string()]});
+    let name = json!({
+        "name": "darter.kube-system.svc.cluster.local",
+        "servers": [servers.address.to_string()],
+    });
     let asking = agent(world, "n2", &secret, json!({"dns": name})).await?;
     finds(&asking, &all(Family::V4, 3), BACK).await?;
     cluster.apply(&slices(Family::V4, ENDPOINTS)).await?;
@@ -181,6 +188,7 @@ pub(super) async fn kubernetes(world: &mut World) -> Result<String> {
     wait_for("the two agents to meet", BACK, met).await?;
     dns.stop().await?;
     Ok(format!(
-        "{objects} objects are taken; {ENDPOINTS} endpoints are found through the API server and through CoreDNS"
+        "{objects} objects are taken; {ENDPOINTS} endpoints are found through the API server and \
+         through CoreDNS"
     ))
 }

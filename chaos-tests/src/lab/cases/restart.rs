@@ -66,7 +66,8 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
         worst = worst.max(again);
         ensure!(
             again <= open * (PIECE_BYTES + SOCKET_BYTES),
-            "{again} bytes were fetched again with {open} layers open, killed at {offset}, seed {seed}"
+            "{again} bytes were fetched again with {open} layers open, killed at {offset}, seed \
+             {seed}"
         );
     }
     try_join_all(layers.iter().map(|blob| async {

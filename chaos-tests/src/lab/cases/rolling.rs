@@ -73,6 +73,7 @@ async fn each_in_turn(world: &mut World, nodes: usize, name: &str, end: End) -> 
         "the origin sent {share:.3} x the images: {shares:.3?}"
     );
     Ok(format!(
-        "{nodes} agents in turn, all others finished, origin {share:.3} x the images, at most {worst:.3} x one"
+        "{nodes} agents in turn, all others finished, origin {share:.3} x the images, at most \
+         {worst:.3} x one"
     ))
 }

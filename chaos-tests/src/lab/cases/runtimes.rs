@@ -116,8 +116,8 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
         etc.write("ssl/lab.crt", ca)?;
         let server = format!("https://{registry}");
         let ours = format!(
-            "# ours\nserver = \"{server}\"\n\n[host.\"{server}\"]\ncapabilities = [\"pull\", \"resolve\"]\n\
-             ca = \"/etc/ssl/lab.crt\"\n"
+            "# ours\nserver = \"{server}\"\n\n[host.\"{server}\"]\n\
+             capabilities = [\"pull\", \"resolve\"]\nca = \"/etc/ssl/lab.crt\"\n"
         );
         etc.write(&format!("{}/{registry}/hosts.toml", containerd::HOSTS), &ours)
     })

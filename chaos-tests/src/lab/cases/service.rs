@@ -47,7 +47,8 @@ async fn crash_all(systemd: &Systemd, host: &Host) -> Result<String> {
     }
     reload(systemd).await.context("reload")?;
     Ok(format!(
-        "{CRASHES} crashes, restarted each time as {USER}; clients that came meanwhile were answered after {slowest:.1} s at most"
+        "{CRASHES} crashes, restarted each time as {USER}; clients that came meanwhile were \
+         answered after {slowest:.1} s at most"
     ))
 }
 

@@ -32,7 +32,8 @@ const INSTALLED: [&str; 4] = [
 ];
 
 /// The Dragonfly v1 package, which installs a program at the same path.
-const V1: &str = "Package: dragonfly-dfget\nVersion: 1.0.6\nArchitecture: all\nMaintainer: v1 <v1@v1.example>\nDescription: v1\n";
+const V1: &str = "Package: dragonfly-dfget\nVersion: 1.0.6\nArchitecture: all\n\
+    Maintainer: v1 <v1@v1.example>\nDescription: v1\n";
 
 /// An operator's own configuration.
 const CONFIG: &str = "node: {cluster: mine}\nsecret_file: /etc/darter/secret\n";
@@ -43,7 +44,8 @@ const BUILDERS: [(&str, &str); 3] = [
     ("rustup", "#!/bin/sh\n"),
     (
         "cargo",
-        "#!/bin/sh\nfor target; do :; done\nmkdir -p target/$target/release && cp /darter target/$target/release/\n",
+        "#!/bin/sh\nfor target; do :; done\nmkdir -p target/$target/release && cp /darter \
+         target/$target/release/\n",
     ),
 ];
 

@@ -94,7 +94,8 @@ pub(super) async fn upgrade(world: &mut World) -> Result<String> {
     ensure!(sent >= bytes, "nothing was pulled");
     let pulls = AGENTS * 2 * OF_EACH;
     Ok(format!(
-        "{AGENTS} agents restarted in turn, {pulls} pulls by docker and containerd, none failed; registry {:.3} x the images",
+        "{AGENTS} agents restarted in turn, {pulls} pulls by docker and containerd, none failed; \
+         registry {:.3} x the images",
         sent as f64 / bytes as f64
     ))
 }

@@ -42,7 +42,8 @@ impl Body {
     pub(crate) async fn post(host: &str, path: &str, content: &[u8]) -> Result<Self> {
         let length = content.len();
         let head = format!(
-            "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
+            "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\n\
+             Connection: close\r\n\r\n"
         );
         Self::ask(host, &head, content).await
     }

@@ -1,4 +1,4 @@
-//! The origin's server: the pull half of the distribution API over one OCI layout, with single ranges.
+//! The origin's server: the distribution API's pull side for one OCI layout, with single ranges.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
