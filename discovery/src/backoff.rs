@@ -77,7 +77,10 @@ mod tests {
         fn waits_are_bounded(failures in 0..u32::MAX, max in 0..100_000u64, jitter: f64) {
             let mut backoff = Backoff { failures, ..Backoff::up_to(Duration::from_millis(max)) };
             let wait = backoff.failed(jitter);
-            prop_assert!(wait >= DELAY_MIN / 2 && wait <= DELAY_MAX.min(Duration::from_millis(max).max(DELAY_MIN)));
+            prop_assert!(
+                wait >= DELAY_MIN / 2
+                    && wait <= DELAY_MAX.min(Duration::from_millis(max).max(DELAY_MIN))
+            );
         }
     }
 }

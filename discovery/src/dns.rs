@@ -71,7 +71,7 @@ impl Query {
         };
         let servers: Vec<_> = servers.iter().map(ToString::to_string).collect();
         let asked = format!("{whose} {}", servers.join(", "));
-        format!("the name {} (asked of {})", self.name, asked.trim_end())
+        format!("the name {} (resolved by {})", self.name, asked.trim_end())
     }
 
     /// The name to query for addresses, unless it is SRV-only.
@@ -95,7 +95,7 @@ pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Up
             Ok(round) => {
                 let wait = next(&round, &mut backoff, rand::random());
                 if std::mem::replace(&mut failing, !round.complete) && round.complete {
-                    tracing::info!(name = query.name, "the name of the seeds is answered again");
+                    tracing::info!(name = query.name, "the seed name resolves again");
                 }
                 if updates
                     .send(Update {
@@ -113,7 +113,11 @@ pub(crate) async fn run(source: SourceId, query: Query, updates: mpsc::Sender<Up
             Err(failure) => {
                 // Log once per outage. The index keeps the previous seeds.
                 if !std::mem::replace(&mut failing, true) {
-                    tracing::warn!(name = query.name, %failure, "the seeds' name cannot be asked for, it is tried again");
+                    tracing::warn!(
+                        name = query.name,
+                        %failure,
+                        "cannot resolve the seed name, retrying"
+                    );
                 }
                 // The host's resolvers may have changed, or a socket may be broken.
                 asker.reset();

@@ -80,7 +80,11 @@ pub(crate) async fn run(path: PathBuf, mut list: List) {
             match &now {
                 Ok(text) => list.replace(take(&path.display(), text)).await,
                 Err((kind, error)) => {
-                    tracing::warn!(path = %path.display(), %error, "the file of seeds cannot be read, it is tried again");
+                    tracing::warn!(
+                        path = %path.display(),
+                        %error,
+                        "cannot read the seed file, retrying"
+                    );
                     // A missing file means no seeds. An unreadable one keeps the previous seeds.
                     if *kind == io::ErrorKind::NotFound {
                         list.replace(Vec::new()).await;
@@ -104,7 +108,12 @@ pub(crate) fn take(from: &dyn fmt::Display, text: &str) -> Vec<Address> {
         surplus,
     } = parse(text);
     if let Some((first, text)) = first_wrong {
-        tracing::warn!(%from, lines = wrong, first, "in the list of seeds this is no address as in host:8002: \"{text}\"");
+        tracing::warn!(
+            %from,
+            lines = wrong,
+            first,
+            "invalid line in the seed list, expected an address such as host:8002: \"{text}\""
+        );
     }
     if surplus > 0 {
         tracing::warn!(%from, surplus, kept = SEEDS_PER_SOURCE_MAX, "too many seeds in the list");
@@ -139,7 +148,7 @@ async fn read(path: &Path) -> io::Result<String> {
     decode(&text).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
-            "it is no text: save it as UTF-8",
+            "it is not a text file: save it as UTF-8",
         )
     })
 }
@@ -170,7 +179,8 @@ mod tests {
 
     #[test]
     fn lines_are_addresses_or_comments() {
-        let text = "# seeds\n10.0.0.1:8002\n\n  seed.example.org:8002  # the old one\n10.0.0.2\r\n[fd00::1]:8002\r\n";
+        let text = "# seeds\n10.0.0.1:8002\n\n  seed.example.org:8002  # the old one\n\
+                    10.0.0.2\r\n[fd00::1]:8002\r\n";
         let parsed = parse(text);
         let texts: Vec<_> = parsed.addresses.iter().map(ToString::to_string).collect();
         assert_eq!(

@@ -27,7 +27,7 @@ pub enum AddressError {
     #[error("a port between 1 and 65535 must follow the host, as in host:8002")]
     Port,
     /// The host is neither an IP address nor a host name.
-    #[error("neither an IP address nor a host name (IPv6 addresses stand in brackets)")]
+    #[error("neither an IP address nor a host name (IPv6 addresses need brackets)")]
     Host,
 }
 

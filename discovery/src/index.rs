@@ -52,7 +52,7 @@ impl Index {
                 source = source.0,
                 seeds = usable.len(),
                 kept = SEEDS_PER_SOURCE_MAX,
-                "more seeds than are kept"
+                "a source exceeds the seed limit"
             );
         }
         self.sources.insert(
@@ -177,7 +177,12 @@ mod tests {
         /// The union always consists of each source's latest update, minus the agent's own
         /// addresses. A change is reported exactly when there is one.
         #[test]
-        fn the_union_is_of_last_words(updates in prop::collection::vec((0..4usize, prop::collection::btree_set(1..12u16, 0..6)), 0..40)) {
+        fn the_union_is_of_last_words(
+            updates in prop::collection::vec(
+                (0..4usize, prop::collection::btree_set(1..12u16, 0..6)),
+                0..40,
+            ),
+        ) {
             let address = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));
             let own = address(7);
             let mut index = Index::new([own]);
@@ -185,7 +190,8 @@ mod tests {
             let mut published = BTreeSet::new();
             for (source, ports) in updates {
                 last.insert(source, ports.clone());
-                let expected: BTreeSet<_> = last.values().flatten().map(|p| address(*p)).filter(|a| *a != own).collect();
+                let expected: BTreeSet<_> =
+                    last.values().flatten().map(|p| address(*p)).filter(|a| *a != own).collect();
                 match index.apply(SourceId(source), ports.into_iter().map(address)) {
                     Some(union) => { prop_assert_ne!(&union, &published); published = union; }
                     None => prop_assert_eq!(&expected, &published),

@@ -72,7 +72,7 @@ impl Query {
                     .map_or(String::new(), |namespace| format!("{namespace}/"));
                 format!("the endpoints of the Kubernetes service {namespace}{service}")
             }
-            Watched::Nodes => "the nodes of Kubernetes".to_owned(),
+            Watched::Nodes => "the Kubernetes nodes".to_owned(),
         }
     }
 }

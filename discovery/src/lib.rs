@@ -233,7 +233,10 @@ impl Collector {
                     None => return,
                 },
                 () = tokio::time::sleep_until(patience), if !self.waiting.is_empty() => {
-                    tracing::warn!(sources = self.waiting.len(), "discovery has found nothing yet, going on without");
+                    tracing::warn!(
+                        sources = self.waiting.len(),
+                        "discovery has found nothing yet, continuing"
+                    );
                     self.waiting.clear();
                 }
             }

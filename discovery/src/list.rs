@@ -146,7 +146,7 @@ impl List {
                 Ok((name, Err(_))) => format!("{}: no answer", name.0),
                 Err(error) => error.to_string(),
             };
-            tracing::debug!(failure, "a seed's name was not found");
+            tracing::debug!(failure, "cannot resolve a seed name");
             found_all = false;
         }
         found_all

@@ -1,4 +1,4 @@
-//! Discovery as a whole, with names that resolve without a network.
+//! End-to-end tests of discovery, with names that resolve without a network.
 
 #![allow(clippy::unwrap_used)]
 
@@ -14,7 +14,7 @@ fn fixed(addresses: &[&str]) -> Source {
     }
 }
 
-/// An address on loopback that no test speaks of: with it, others on loopback count.
+/// An own loopback address that no test uses. It makes other loopback addresses count.
 fn local() -> Vec<SocketAddr> {
     vec!["127.0.0.1:9".parse().unwrap()]
 }
@@ -46,7 +46,7 @@ async fn literals_of_all_sources_are_seeds_and_own_ones_are_not() {
 
 #[tokio::test]
 async fn an_agent_that_listens_everywhere_is_not_its_own_seed() {
-    // Loopback is the only address that every host has; the second entry lets it count at all.
+    // Loopback is the only address that every host has. The second entry makes it count.
     let own = vec![
         "0.0.0.0:8002".parse().unwrap(),
         "127.0.0.1:9".parse().unwrap(),
@@ -113,12 +113,13 @@ async fn what_is_remembered_is_a_seed_and_nothing_that_was_found() {
     let mut link = Seeds::from(&discovery);
     first_round(&discovery).await;
     assert_eq!(link.take(), seeds(&["10.0.0.2:8002"]));
-    // The list names this node, which may be the first one; the file names nobody.
+    // The list names this node, which may be the first. The file names none.
     assert_eq!(
         (link.found(), link.silent()),
         (0, vec![format!("the file {}", path.display())])
     );
-    // Found as well, it counts, and whoever follows the seeds is told although they are the same.
+    // Once a source finds it too, it counts, and subscribers are notified although the set is
+    // unchanged.
     std::fs::write(&path, "10.0.0.2:8002").unwrap();
     assert!(
         tokio::time::timeout(DEADLINE, link.changed())
@@ -145,7 +146,7 @@ fn a_source_says_what_it_asks_and_whom() {
             servers,
         })
     };
-    let name = "the name darter.kube-system.svc.cluster.local (asked of";
+    let name = "the name darter.kube-system.svc.cluster.local (resolved by";
     assert_eq!(
         dns(&["10.96.0.10:53"]).describe(),
         format!("{name} the resolver 10.96.0.10:53)")
@@ -181,7 +182,7 @@ async fn shutdown_ends_the_tasks() {
     tokio::time::timeout(DEADLINE, discovery.shutdown())
         .await
         .unwrap();
-    // The sender went with the task that held it.
+    // The sender was dropped with its task.
     let ended = async { while updates.changed().await.is_ok() {} };
     tokio::time::timeout(DEADLINE, ended).await.unwrap();
 }
@@ -196,17 +197,17 @@ async fn a_file_is_read_again_when_it_changes_and_may_be_missing() {
     ];
     let discovery = Discovery::start(sources, Vec::new());
     let mut seeds = discovery.seeds.clone();
-    // No file is an answer: nothing is waited for.
+    // A missing file is a result, so the first round does not wait.
     let started = Instant::now();
     first_round(&discovery).await;
     assert!(started.elapsed() < FIRST_ROUND_PATIENCE);
     let limit = Duration::from_secs(2);
     std::fs::write(&path, "10.0.0.1:8002\n# 10.0.0.2:8002\nnonsense\n").unwrap();
     assert!(until(&mut seeds, &["10.0.0.1:8002", "10.0.0.9:8002"]).await < limit);
-    // Of the same length, and perhaps within the same tick of the file system's clock.
+    // Same length, and possibly within the same tick of the file system's clock.
     std::fs::write(&path, "10.0.0.3:8002\n# 10.0.0.2:8002\nnonsense\n").unwrap();
     assert!(until(&mut seeds, &["10.0.0.3:8002", "10.0.0.9:8002"]).await < limit);
-    // Replaced as a mounted ConfigMap is: by something else under the same name.
+    // Replace the file by renaming, as a mounted ConfigMap does.
     std::fs::write(dir.path().join("new"), "[fd00::1]:8002").unwrap();
     std::fs::rename(dir.path().join("new"), &path).unwrap();
     assert!(until(&mut seeds, &["[fd00::1]:8002", "10.0.0.9:8002"]).await < limit);
@@ -238,7 +239,7 @@ async fn names_in_a_file_are_looked_up() {
 async fn an_agent_is_useful_while_every_source_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let nowhere = dir.path().join("nowhere");
-    // A port that nobody listens at.
+    // A closed port.
     let closed = std::net::UdpSocket::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -263,7 +264,7 @@ async fn an_agent_is_useful_while_every_source_is_down() {
     let started = Instant::now();
     let discovery = Discovery::start(sources, Vec::new());
     first_round(&discovery).await;
-    // The patience, and a busy machine's delay.
+    // The timeout, plus a margin for a busy machine.
     assert!(
         started.elapsed() < FIRST_ROUND_PATIENCE + Duration::from_secs(2),
         "{:?}",

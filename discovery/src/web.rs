@@ -40,7 +40,7 @@ pub(crate) async fn run(url: Uri, mut list: List) {
                 }
                 // Keep the previous seeds while the server is down.
                 Err(error) => {
-                    tracing::warn!(%url, error, "the web server's list of seeds is not to be had, it is asked for again")
+                    tracing::warn!(%url, error, "cannot fetch the seed list, retrying")
                 }
             }
             before = Some(now);
@@ -61,22 +61,24 @@ async fn ask(url: &Uri) -> Result<String, String> {
             .await
             .map_err(|error| chain(&error))?;
         if response.status() != StatusCode::OK {
-            return Err(format!("it answers {}", response.status()));
+            return Err(format!("the server returned {}", response.status()));
         }
         let body = Limited::new(response.into_body(), FILE_BYTES_MAX as usize)
             .collect()
             .await;
         let body = body.map_err(|error| {
-            format!("its answer broke off or is larger than {FILE_BYTES_MAX} bytes: {error}")
+            format!(
+                "the response was interrupted or is larger than {FILE_BYTES_MAX} bytes: {error}"
+            )
         })?;
-        let text = decode(&body.to_bytes()).ok_or("its answer is no text")?;
+        let text = decode(&body.to_bytes()).ok_or("the response is not text")?;
         // Convert a JSON array to the file format.
         Ok(serde_json::from_str::<Vec<String>>(&text)
             .map_or(text, |addresses| addresses.join("\n")))
     };
     tokio::time::timeout(ANSWER_TIMEOUT, answer)
         .await
-        .unwrap_or_else(|_| Err("it does not answer in time".to_owned()))
+        .unwrap_or_else(|_| Err("the request timed out".to_owned()))
 }
 
 /// Builds a new client for each request, since requests are rare and the system's trust store may
@@ -140,7 +142,7 @@ mod tests {
         let follower = tokio::spawn(run(url.clone(), List::new(SourceId(3), updates)));
         assert_eq!(
             ask(&url).await,
-            Err("it answers 503 Service Unavailable".to_owned())
+            Err("the server returned 503 Service Unavailable".to_owned())
         );
         *says.lock().unwrap() = (200, "[\"10.0.0.1:8002\", \"[fd00::1]:8002\"]".to_owned());
         let update = heard.recv().await.unwrap();

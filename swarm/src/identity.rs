@@ -40,7 +40,7 @@ pub enum KeyError {
     #[error("the secret file holds no secret")]
     Empty,
     /// A secret is too short to withstand guessing.
-    #[error("secret {position} has {bytes} bytes, it needs {SECRET_BYTES_MIN}")]
+    #[error("secret {position} has {bytes} bytes, but needs at least {SECRET_BYTES_MIN}")]
     Short {
         /// The secret's position, starting at 1.
         position: usize,
@@ -124,7 +124,8 @@ impl ClusterKeys {
         self.secrets[0].key_id
     }
 
-    /// The AEAD key for datagrams sealed under `key_id` and `salt`; `None` if the ring has no such secret.
+    /// The AEAD key for datagrams sealed under `key_id` and `salt`, or `None` if the ring has no
+    /// such secret.
     #[must_use]
     pub fn datagram_key(&self, key_id: KeyId, salt: &[u8; 16]) -> Option<aead::LessSafeKey> {
         let secret = self.secrets.iter().find(|secret| secret.key_id == key_id)?;

@@ -81,7 +81,11 @@ impl Pull {
                     .geometry
                     .is_some_and(|theirs| theirs != self.task.geometry()) =>
             {
-                tracing::warn!(task = %self.task.id(), %home, "peers use a different piece layout, continuing without them");
+                tracing::warn!(
+                    task = %self.task.id(),
+                    %home,
+                    "peers use a different piece layout, continuing without them"
+                );
                 self.alone = true;
                 self.task.handle_homes(Vec::new(), now);
             }

@@ -57,9 +57,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_death_moves_nobody_else(task in any::<[u8; 32]>(), count in 2..40u8, dead in any::<prop::sample::Index>()) {
+        fn a_death_moves_nobody_else(
+            task in any::<[u8; 32]>(),
+            count in 2..40u8,
+            dead in any::<prop::sample::Index>(),
+        ) {
             let task = TaskId::blob(Digest::Sha256(task));
-            let members: Vec<_> = (0..count).map(|n| (node(n), if n % 9 == 8 { Role::Seed } else { Role::Node })).collect();
+            let members: Vec<_> = (0..count)
+                .map(|n| (node(n), if n % 9 == 8 { Role::Seed } else { Role::Node }))
+                .collect();
             let before = order(&task, members.clone());
             let gone = members[dead.index(members.len())].0;
             let after = order(&task, members.iter().copied().filter(|(n, _)| *n != gone).rev());

@@ -103,7 +103,7 @@ impl Tuning {
         let Some((_, off)) = RULES.iter().find(|(name, _)| *name == rule) else {
             let names: Vec<&str> = RULES.iter().map(|(name, _)| *name).collect();
             return Err(format!(
-                "there is no rule {rule}, only {}",
+                "unknown rule {rule}, expected one of {}",
                 names.join(", ")
             ));
         };

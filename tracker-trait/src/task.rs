@@ -352,7 +352,9 @@ mod tests {
         #[test]
         fn pieces_tile_the_blob(length in 1..200_000_000u64, size in 12..24u32) {
             let geometry = Geometry::new(length, PieceSize::new(1 << size).unwrap()).unwrap();
-            let total: u64 = (0..geometry.pieces()).map(|p| u64::from(geometry.piece_length(PieceIndex(p)))).sum();
+            let total: u64 = (0..geometry.pieces())
+                .map(|p| u64::from(geometry.piece_length(PieceIndex(p))))
+                .sum();
             prop_assert_eq!(total, length);
             prop_assert!(geometry.piece_length(geometry.last()) > 0);
             prop_assert_eq!(geometry.piece_length(PieceIndex(geometry.pieces())), 0);

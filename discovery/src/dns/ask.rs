@@ -37,7 +37,8 @@ pub(super) enum Failure {
     Refused,
     /// Every response was too large. The operator must fix this.
     #[error(
-        "it has more records than an answer of DNS holds; give some of them a name of their own, or use another source"
+        "the name has more records than fit in a DNS response; publish some of them under a \
+         separate name, or use another source"
     )]
     TooMany,
     #[error("no complete answer in time")]
@@ -172,18 +173,25 @@ impl Asker {
             tracing::debug!(
                 surplus,
                 kept = SEEDS_PER_SOURCE_MAX,
-                "more SRV records than seeds are kept"
+                "SRV records exceed the seed limit"
             );
         }
-        let found = stream::iter(targets.into_iter().take(SEEDS_PER_SOURCE_MAX)).map(|(name, port)| async move {
-            if let Some(target) = brought_along(lookup, &name, port) {
-                return target;
-            }
-            addresses(resolver, name.clone(), port).await.unwrap_or_else(|failure| {
-                tracing::debug!(target = %name, %failure, "a seed's address could not be asked for");
-                Target { complete: false, ..Target::new(name, port) }
-            })
-        });
+        let found = stream::iter(targets.into_iter().take(SEEDS_PER_SOURCE_MAX)).map(
+            |(name, port)| async move {
+                if let Some(target) = brought_along(lookup, &name, port) {
+                    return target;
+                }
+                addresses(resolver, name.clone(), port)
+                    .await
+                    .unwrap_or_else(|failure| {
+                        tracing::debug!(target = %name, %failure, "cannot resolve a seed");
+                        Target {
+                            complete: false,
+                            ..Target::new(name, port)
+                        }
+                    })
+            },
+        );
         let found: Vec<_> = found.buffer_unordered(LOOKUPS_AT_ONCE).collect().await;
         self.round(found, ttl)
     }

@@ -1,4 +1,4 @@
-//! Names asked of a scripted server on loopback: what becomes of its answers, of changes, and of its failures.
+//! Tests against a scripted DNS server on loopback: responses, changes and failures.
 
 #![allow(clippy::unwrap_used)]
 
@@ -88,7 +88,8 @@ fn answers_are_asked_for_again_when_they_run_out() {
 }
 
 proptest! {
-    /// Never before the records have run out (the resolver would only repeat itself), and within a second after.
+    /// A refresh never comes before the TTL has expired, when the resolver would only repeat
+    /// itself, and at most a second after.
     #[test]
     fn within_a_second_of_the_ttl(millis in 0..300_000u64, jitter: f64) {
         let ttl = Duration::from_millis(millis);
@@ -128,7 +129,7 @@ async fn srv_records_give_ports_and_changes_are_acted_on_within_the_ttl_and_a_se
                 .any(|(_, kind)| *kind == RecordType::A),
             !brings_along
         );
-        // First an address, then the service.
+        // Change an address first, then the service.
         let limit = Duration::from_secs(u64::from(TTL) + 1);
         server.zone().addresses("a.lab.", TTL, &["10.0.0.3"]);
         assert!(
@@ -150,7 +151,7 @@ async fn srv_records_give_ports_and_changes_are_acted_on_within_the_ttl_and_a_se
 #[tokio::test]
 async fn addresses_of_both_families_get_the_port_of_gossip() {
     let server = Server::start().await;
-    // As a server does that knows the name, and forwards what is below it to nobody.
+    // Mimic a server that knows the name but has no forwarder for its subdomains.
     server.zone().refused = Some("_gossip".to_owned());
     server.zone().addresses(
         &format!("{NAME}."),
@@ -165,13 +166,13 @@ async fn addresses_of_both_families_get_the_port_of_gossip() {
         .addresses(&format!("{NAME}."), TTL, &["10.0.0.4"]);
     let took = until(&mut seeds, &["10.0.0.4:8002"]).await;
     assert!(took < Duration::from_secs(u64::from(TTL) + 1), "{took:?}");
-    // A service that appears is preferred.
+    // SRV records take precedence once they appear.
     server
         .zone()
         .services(&format!("{NAME}."), TTL, &[("c.lab.", 9003)]);
     server.zone().addresses("c.lab.", TTL, &["10.0.0.5"]);
     until(&mut seeds, &["10.0.0.5:9003"]).await;
-    // None at all is an answer as well.
+    // An empty result is also a result.
     server
         .zone()
         .services(&format!("{NAME}."), TTL, &[(".", 0)]);
@@ -179,7 +180,7 @@ async fn addresses_of_both_families_get_the_port_of_gossip() {
     discovery.shutdown().await;
 }
 
-/// A service of so many agents as a cluster's DNS has it: a target for each, whose address comes along.
+/// Publishes `count` agents as a cluster's DNS does: one target each, with its address included.
 fn serve_agents(server: &Server, count: u32) {
     let ip = |number: u32| std::net::Ipv4Addr::from(0x0a80_0000 + number).to_string();
     let ips: Vec<String> = (1..=count).map(ip).collect();
@@ -205,7 +206,8 @@ fn serve_agents(server: &Server, count: u32) {
 
 #[tokio::test]
 async fn a_service_whose_records_do_not_fit_into_an_answer_is_found_by_its_addresses() {
-    // This server's library spends three times the room of others on a name that it repeats: 1300 addresses are all it can say.
+    // This server's library uses three times the usual space for a repeated name, so only 1300
+    // addresses fit.
     for count in [300, 800, 1300] {
         let server = Server::start().await;
         serve_agents(&server, count);
@@ -262,7 +264,7 @@ async fn the_last_good_answer_outlives_the_server() {
         seeds.mark_unchanged();
         server.zone().mood = mood;
         let before = server.zone().asked.len();
-        // It is asked several times, in vain.
+        // Wait for several failed queries.
         asked(|| server.zone().asked.len() >= before + 4).await;
         assert!(
             !seeds.has_changed().unwrap(),

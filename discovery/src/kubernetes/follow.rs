@@ -70,14 +70,14 @@ pub(super) enum Failure {
     #[error("the Kubernetes API cannot be used from here: {0}")]
     Configuration(String),
     /// The agent's account lacks permission. The operator must fix this.
-    #[error("the API server does not let the agent's account do that ({code}): {message}")]
+    #[error("the API server denied access to the agent's account ({code}): {message}")]
     Forbidden { code: u16, message: String },
     /// The resource version has expired. This is normal, since history is kept for only a few
     /// minutes.
     #[error("the version is too old")]
     Expired,
     /// The server returned another error.
-    #[error("the API server refuses ({code}): {message}")]
+    #[error("the API server refused the request ({code}): {message}")]
     Refused {
         code: u16,
         message: String,
@@ -87,10 +87,10 @@ pub(super) enum Failure {
     #[error("the API server cannot be reached: {0}")]
     Unreachable(String),
     /// The response was interrupted or exceeded its size limit.
-    #[error("the answer broke off: {0}")]
+    #[error("the response was interrupted: {0}")]
     Broken(String),
     /// The response could not be parsed, so its content is lost.
-    #[error("the answer cannot be understood: {0}")]
+    #[error("malformed response: {0}")]
     Malformed(String),
     /// The server or the network is too slow.
     #[error("no answer within {} s", ANSWER_MAX.as_secs())]
@@ -209,7 +209,7 @@ impl<K: Seeds> Follower<K> {
             Some(known) => match self.list().await {
                 Ok(listed) => listed,
                 Err(failure) => {
-                    tracing::debug!(%failure, "the seeds' objects cannot be listed again");
+                    tracing::debug!(%failure, "cannot relist the seed objects");
                     self.resync_at = Instant::now() + PAUSE_MAX;
                     known
                 }
@@ -258,7 +258,7 @@ impl<K: Seeds> Follower<K> {
                 tracing::warn!(
                     source = self.source.0,
                     pages,
-                    "too many objects without addresses, the rest is left out"
+                    "too many objects without addresses, skipping the rest"
                 );
             }
         }
@@ -360,9 +360,9 @@ impl<K: Seeds> Follower<K> {
     /// Logs a failure and drops the client if it may be the cause.
     fn failed(&mut self, failure: &Failure) {
         if self.outage.is_news(failure) {
-            tracing::warn!(source = self.source.0, %failure, "seeds cannot be asked for, it is tried again");
+            tracing::warn!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
         } else {
-            tracing::debug!(source = self.source.0, %failure, "seeds cannot be asked for, it is tried again");
+            tracing::debug!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
         }
         match failure {
             Failure::Configuration(_)

@@ -32,7 +32,7 @@ const OBJECT_BYTES_MAX: usize = 2 << 20;
 /// [`super::Query`].
 pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
     const FAILED: &str =
-        "the node's zone cannot be read, this agent goes on without one and tries again";
+        "cannot read the node's zone, continuing without one and retrying";
     insist(node, FAILED, || read_zone(node, kubeconfig)).await
 }
 
@@ -50,12 +50,13 @@ async fn read_zone(node: &str, kubeconfig: Option<&Path>) -> Result<Option<Strin
 
 /// Removes the taints with this key from a node. `kubeconfig` is as in [`super::Query`].
 pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
-    const FAILED: &str = "the node's startup taint cannot be taken off, so no pod comes to this node; it is tried again";
+    const FAILED: &str =
+        "cannot remove the node's startup taint, so no pods are scheduled here; retrying";
     if insist(node, FAILED, || remove_taint(node, key, kubeconfig)).await {
         tracing::info!(
             node,
             key,
-            "the node's startup taint is taken off: pods may come"
+            "removed the node's startup taint, pods can now be scheduled"
         );
     }
 }

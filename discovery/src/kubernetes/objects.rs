@@ -67,18 +67,25 @@ mod tests {
         /// The seeds are the union of each object's latest state.
         #[test]
         fn seeds_are_of_last_words(
-            events in prop::collection::vec((0..4u8, prop::collection::btree_set(0..9u32, 0..5)), 0..40),
+            events in prop::collection::vec(
+                (0..4u8, prop::collection::btree_set(0..9u32, 0..5)),
+                0..40,
+            ),
         ) {
             let mut objects = Objects::default();
             let mut last = BTreeMap::new();
             for (name, said) in events {
                 let before = objects.seeds();
-                let news = objects.set(name.to_string(), said.iter().copied().map(address).collect());
+                let news =
+                    objects.set(name.to_string(), said.iter().copied().map(address).collect());
                 last.insert(name, said);
                 prop_assert!(news || before == objects.seeds());
                 let expected: BTreeSet<_> = last.values().flatten().copied().map(address).collect();
                 prop_assert_eq!(objects.seeds(), expected);
-                prop_assert_eq!(objects.addresses(), last.values().map(BTreeSet::len).sum::<usize>());
+                prop_assert_eq!(
+                    objects.addresses(),
+                    last.values().map(BTreeSet::len).sum::<usize>()
+                );
             }
         }
     }

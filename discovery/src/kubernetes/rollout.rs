@@ -28,7 +28,7 @@ pub async fn finish(name: &str) {
             Ok(true) | Err(Failure::Refused { code: 404, .. }) => return,
             Ok(false) => {}
             Err(failure) => {
-                tracing::debug!(name, %failure, "the DaemonSet cannot be asked for, it is tried again")
+                tracing::debug!(name, %failure, "cannot query the DaemonSet, retrying")
             }
         }
         sleep(PAUSE).await;
@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn a_daemon_set_is_complete_when_every_node_has_a_ready_pod() {
         let complete = |observed: i64, desired: i32, ready: i32| {
-            let status = json!({"observedGeneration": observed, "desiredNumberScheduled": desired, "numberReady": ready,
+            let status = json!({"observedGeneration": observed,
+                "desiredNumberScheduled": desired, "numberReady": ready,
                 "currentNumberScheduled": desired, "numberMisscheduled": 0});
             is_complete(
                 &serde_json::from_value(json!({"metadata": {"generation": 2}, "status": status}))

@@ -1,4 +1,4 @@
-//! Lists and watches of a scripted API server: what objects mean, and what every failure costs.
+//! Tests of lists, watches and their failures against a scripted API server.
 
 #![allow(clippy::unwrap_used)]
 
@@ -13,15 +13,16 @@ use crate::testing::{self, DEADLINE, asked, first_round};
 use crate::{Address, Discovery, Source};
 use server::{Fault, Server};
 
-/// What is promised for a change, whatever has just gone wrong once.
+/// The time within which a change must take effect, even after a single failure.
 const ACTED_ON: Duration = Duration::from_secs(2);
 
-/// A seed of another source, which must never be touched by what happens here.
+/// A seed from another source, which these tests must never affect.
 const OTHER: &str = "10.9.9.9:8002";
 
-/// A slice with one port named as given.
+/// A slice with a port of the given name.
 fn slice(name: &str, port: u16, ips: &[&str]) -> Value {
-    json!({"addressType": "IPv4", "ports": [{"name": "peer", "port": 15001}, {"name": name, "port": port}],
+    json!({"addressType": "IPv4",
+        "ports": [{"name": "peer", "port": 15001}, {"name": name, "port": port}],
         "endpoints": [{"addresses": ips, "conditions": {"ready": false}}]})
 }
 
@@ -52,7 +53,8 @@ fn service() -> Watched {
     }
 }
 
-/// Waits until the seeds of the server are these, beside the other source's; gives the time that it took.
+/// Waits for the `expected` seeds in addition to the other source's, and returns the time that it
+/// took.
 async fn until(seeds: &mut watch::Receiver<BTreeSet<SocketAddr>>, expected: &[&str]) -> Duration {
     testing::until(seeds, &[expected, &[OTHER]].concat()).await
 }
@@ -75,7 +77,8 @@ fn a_slice_says_where_gossip_is() {
             .unwrap()
             .seeds(8002)
     };
-    let slice = json!({"addressType": "IPv4", "metadata": {"name": "a"}, "ports": [{"name": "gossip", "port": 9001}],
+    let slice = json!({"addressType": "IPv4", "metadata": {"name": "a"},
+    "ports": [{"name": "gossip", "port": 9001}],
     "endpoints": [
         {"addresses": ["10.0.0.1", "10.0.0.2"], "conditions": {"ready": true}},
         {"addresses": ["10.0.0.3"], "conditions": {"ready": false, "serving": false}},
@@ -163,9 +166,9 @@ async fn changes_of_slices_are_acted_on() {
     assert_eq!(first.authorization, "Bearer of-the-agent");
     let watch = server.state().watches()[0].clone();
     assert_eq!(watch.parameter("allowWatchBookmarks"), Some("true"));
-    // An empty line says nothing.
+    // An empty line is ignored.
     server.line("");
-    // Its own address is among them.
+    // This includes the agent's own address.
     server.put("darter-b", endpoints(&["10.0.0.2", "10.0.0.99"]));
     let mut took = vec![until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001"]).await];
     server.put("darter-a", endpoints(&["10.0.0.3"]));
@@ -242,7 +245,7 @@ async fn the_zone_of_a_node_is_its_label_and_whoever_may_not_read_it_tries_again
         "b",
         json!({"metadata": {"labels": {"topology.kubernetes.io/region": "eu-1"}}}),
     );
-    // Asked again as long as there is no answer.
+    // Failed requests are retried.
     server
         .state()
         .list_faults
@@ -280,7 +283,7 @@ async fn a_node_loses_its_startup_taint_and_no_other() {
         taint("example.org/wait", "NoExecute"),
     ]);
     server.put("a", json!({"spec": {"taints": taints}}));
-    // The question is refused at first, then the change: somebody else has changed the node.
+    // First the read is refused, then the patch conflicts with a concurrent change.
     server
         .state()
         .list_faults
@@ -288,7 +291,7 @@ async fn a_node_loses_its_startup_taint_and_no_other() {
     untaint("a").await.unwrap();
     assert_eq!(server.get("a")["spec"]["taints"], others);
     assert_eq!(server.state().asked.len(), 5);
-    // A node that has none is left alone.
+    // A node without the taint is not patched.
     untaint("a").await.unwrap();
     assert_eq!(server.state().asked.len(), 6);
 }
@@ -315,7 +318,7 @@ async fn without_a_namespace_it_is_that_of_the_credentials() {
 async fn a_version_that_is_too_old_costs_one_list_and_no_seeds() {
     for told_in_stream in [true, false] {
         let (server, discovery, mut seeds) = watched().await;
-        // All values that the seeds take, from here on.
+        // Record every value of the seeds from here on.
         let mut all = discovery.seeds.clone();
         all.mark_unchanged();
         let record = tokio::spawn(async move {
@@ -328,13 +331,13 @@ async fn a_version_that_is_too_old_costs_one_list_and_no_seeds() {
         server.state().watch_faults.push_back(Fault::Status(500));
         server.cut();
         asked(|| server.state().watches().len() >= 2).await;
-        // While nobody watches, there is a change, and the history is lost.
+        // While no watch is open, an object changes and the history is lost.
         server.put("darter-b", endpoints(&["10.0.0.2"]));
         server.forget(told_in_stream);
         let took = until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001"]).await;
         assert!(took < ACTED_ON, "{took:?}");
         assert_eq!(server.state().lists(), 2);
-        // And on it goes.
+        // The watch resumes.
         server.put("darter-c", endpoints(&["10.0.0.3"]));
         assert!(
             until(
@@ -382,12 +385,13 @@ async fn a_watch_that_breaks_off_goes_on_where_it_was() {
 async fn bookmarks_are_where_a_watch_goes_on() {
     let (server, discovery, mut seeds) = watched().await;
     server.bookmark(100);
-    // A change after it shows that it was read.
+    // A later change shows that the bookmark was read.
     server.put("darter-b", endpoints(&["10.0.0.2"]));
     until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001"]).await;
     server.bookmark(100);
     asked(|| server.state().all_sent()).await;
-    // History ends at the bookmark: only who knows of it can go on without a list.
+    // The history ends at the bookmark, so only a client that has seen it can resume without a
+    // list.
     server.forget(true);
     server.cut();
     server.put("darter-c", endpoints(&["10.0.0.3"]));
@@ -439,7 +443,7 @@ async fn a_server_that_fails_is_asked_again() {
         .extend([Fault::Status(500), Fault::Status(429)]);
     let discovery = start(&server, service());
     let mut seeds = discovery.seeds.clone();
-    // Waits of 0.25, 0.5 and 1 s at most.
+    // The backoff is at most 0.25, 0.5 and 1 s.
     let took = until(&mut seeds, &["10.0.0.1:9001"]).await;
     assert!(took < ACTED_ON, "{took:?}");
     server.put("darter-b", endpoints(&["10.0.0.2"]));
@@ -464,11 +468,11 @@ async fn seeds_outlive_the_server_and_nothing_waits_for_it() {
     asked(|| server.state().watches().len() >= 4).await;
     assert!(!seeds.has_changed().unwrap());
     drop(server);
-    // The server is gone for good now; stopping does not wait for it.
+    // The server is gone for good, and shutdown does not wait for it.
     tokio::time::timeout(DEADLINE, discovery.shutdown())
         .await
         .unwrap();
-    // One that never was holds up the first round for its patience, and no other source.
+    // A server that never existed delays the first round until its timeout, but no other source.
     let kubeconfig = Some(PathBuf::from("/nowhere/kubeconfig"));
     let gone = Source::Kubernetes(Query {
         what: Watched::Nodes,
@@ -501,7 +505,7 @@ async fn a_slow_server_is_given_up_and_asked_again() {
     discovery.shutdown().await;
 }
 
-/// A node with its images, which is what makes nodes large; at 10.0.0.0 and as many addresses further on.
+/// A node at 10.0.0.0 plus `at`. Images are the main contributor to a node's size.
 fn node(at: u32, images: usize) -> Value {
     let images = vec![
         json!({"names": [format!("registry.example.org/app@sha256:{at:064}")], "sizeBytes": 1});
@@ -521,7 +525,7 @@ async fn who_has_joined_costs_the_server_a_short_list_every_half_hour_whatever_c
     }
     let discovery = start(&server, Watched::Nodes);
     let mut seeds = discovery.seeds.clone();
-    // Alone it hears of every change.
+    // A lone agent receives every change.
     asked(|| server.state().watching == 1).await;
     let listed = server.state().bytes;
     server.put(&name(1), node(101, 51));
@@ -543,7 +547,7 @@ async fn who_has_joined_costs_the_server_a_short_list_every_half_hour_whatever_c
     assert_eq!(cost(), before, "requests and bytes");
     tokio::time::sleep(Duration::from_secs(8 * 60)).await;
     tokio::time::resume();
-    // Three pages of a hundred nodes have more addresses than are kept.
+    // Three pages of a hundred nodes exceed the limit on seeds.
     let (requests, bytes) = cost();
     assert_eq!(requests - before.0, 3);
     assert!(
@@ -553,7 +557,7 @@ async fn who_has_joined_costs_the_server_a_short_list_every_half_hour_whatever_c
     );
     assert_eq!(server.state().watching, 0);
 
-    // Alone again, it wants to know at once.
+    // An agent that is alone again lists immediately.
     server.put(&name(1), node(7, 1));
     link.set_joined(false);
     let moved = |seeds: &BTreeSet<SocketAddr>| seeds.contains(&"10.0.0.7:8002".parse().unwrap());

@@ -1,9 +1,9 @@
-//! Clients as they really ask, layer by layer, and what was fetched for them in vain.
+//! Realistic request patterns of clients, and the prefetched bytes that they waste.
 
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
-    reason = "a test needs some instant to start at"
+    reason = "tests need a starting instant"
 )]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use darter_tracker::Digest;
 
 use super::*;
 
-/// Of layers so long three are begun at a time, while nothing lacks of what the client reads.
+/// At this length, three layers start at a time once the requested ones are complete.
 const LENGTH: u64 = LEFT_BYTES.div_ceil(3);
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ fn task(layer: usize) -> TaskId {
     TaskId::blob(Digest::Sha256([u8::try_from(layer).unwrap(); 32]))
 }
 
-/// The shell: notes what is started, and lets a test end it.
+/// A test harness that records prefetches and lets a test end them.
 struct Shell {
     ahead: Ahead<&'static str, ()>,
     now: Instant,
@@ -57,7 +57,7 @@ impl Shell {
 
     fn settle(&mut self) {
         loop {
-            // What is started is not being fetched before all that is to be done has been said.
+            // A started layer is not being fetched until all actions have been polled.
             let lacks = |task: &TaskId| self.running.contains_key(task).then_some(LENGTH);
             let moves: Vec<Move<()>> =
                 std::iter::from_fn(|| self.ahead.poll(lacks, self.now)).collect();
@@ -89,7 +89,7 @@ impl Shell {
         }
     }
 
-    /// The client asks for a layer, and has a piece of it at once.
+    /// The client requests a layer and immediately receives a piece.
     fn ask(&mut self, layer: usize) {
         self.ask_part(layer, true);
         self.given(layer);
@@ -116,7 +116,7 @@ impl Shell {
         self.settle();
     }
 
-    /// What was started is whole.
+    /// Completes a prefetch.
     fn whole(&mut self, layer: usize) {
         let id = self.running.remove(&task(layer)).unwrap();
         self.kept.insert(task(layer), id);
@@ -133,7 +133,7 @@ impl Shell {
         self.ahead.take_unread(self.now)
     }
 
-    /// A client that has `at_once` requests open until it has all of `layers`; each takes a second.
+    /// Pulls `layers` with `at_once` concurrent requests. Each takes a second.
     fn pull(&mut self, layers: &[usize], at_once: usize) {
         let mut open = VecDeque::new();
         for layer in layers {
@@ -184,11 +184,11 @@ fn what_a_client_waits_for_comes_before_what_it_will_ask_for() {
     );
     assert!(
         !shell.running.contains_key(&task(3)) && shell.running.len() == 2,
-        "what runs goes on"
+        "running prefetches continue"
     );
     shell.given(3);
     assert_eq!(shell.started, [3, 4, 5, 6]);
-    // One that goes away without a byte is not waited for.
+    // A request that ends without a byte does not block prefetching.
     shell.done(1);
     shell.ask_part(4, true);
     shell.done(4);
@@ -318,13 +318,13 @@ fn a_client_that_wants_no_more_is_noticed_and_may_come_back() {
     assert_eq!(shell.running.len(), 3);
     shell.pass(Duration::from_millis(1));
     assert_eq!(shell.running.len(), 0);
-    // It was writing a layer to its disk.
+    // The client was writing a layer to disk.
     shell.pass(SECOND);
     shell.ask(3);
     assert_eq!(
         shell.started,
         [3, 4, 5, 4, 5, 6],
-        "what was given up goes on"
+        "cancelled prefetches restart"
     );
     (4..10).for_each(|layer| {
         shell.done(layer - 3);
@@ -338,12 +338,12 @@ fn a_client_that_wants_no_more_is_noticed_and_may_come_back() {
 #[test]
 fn scanners_and_lazy_readers_start_nothing() {
     let mut shell = Shell::new(0..10);
-    // The config is no layer, and HEADs do not come here at all.
+    // The config is not a layer, and HEAD requests never get here.
     shell.ask(77);
     (0..10).for_each(|layer| shell.ask_part(layer, false));
     shell.pass(IMAGE_IDLE);
     assert_eq!((shell.started.len(), shell.ahead.images.len()), (0, 0));
-    // The rest of a layer that broke off is a request for that layer.
+    // Resuming an interrupted layer counts as a request for it.
     shell.list(0..10);
     shell.ask(0);
     shell.done(0);
@@ -402,7 +402,7 @@ fn no_more_than_the_bounds() {
     assert_eq!(shell.ahead.images.len(), IMAGES_MAX);
     assert!(
         shell.running.is_empty(),
-        "what was started for a forgotten image is stopped"
+        "an evicted image's prefetches stop"
     );
     assert_eq!(shell.unread(), 40 * LAYERS_MAX as u64);
 }

@@ -30,7 +30,7 @@ fn event(author: u16, epoch: u64, sequence: u64, body: EventBody) -> Event {
     }
 }
 
-/// What anybody can see of a task.
+/// The observable state of a task.
 type View = (TaskId, Vec<(NodeId, u8)>, Option<Geometry>);
 
 fn view(holdings: &Holdings) -> Vec<View> {
@@ -120,7 +120,7 @@ fn the_dead_are_hidden_and_come_back() {
     assert_eq!(
         holdings.geometry(&task),
         Some(cut(9)),
-        "a length outlives who said it"
+        "a length outlives its author"
     );
     holdings.member_up(node(1));
     assert_eq!(holdings.holders(&task), [(node(1), 4)]);
@@ -148,7 +148,7 @@ fn bounds_hold() {
     assert_eq!(
         holdings.holders(&crowded).len(),
         AUTHORS_PER_TASK_MAX,
-        "who holds nothing went first"
+        "an author without holdings is evicted first"
     );
     holdings.apply(&event(100, 1, 1, EventBody::Start { task: crowded }));
     assert_eq!(holdings.holders(&crowded).len(), AUTHORS_PER_TASK_MAX);
@@ -184,7 +184,7 @@ proptest! {
         said in prop::collection::vec((0..4u16, 1..3u64, bodies()), 1..40),
         order in prop::collection::vec(any::<prop::sample::Index>(), 0..200),
     ) {
-        // An author never uses a sequence number twice.
+        // An author never reuses a sequence number.
         let events: Vec<Event> = said
             .into_iter()
             .enumerate()

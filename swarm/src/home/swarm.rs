@@ -285,7 +285,14 @@ impl Swarm {
             && let Some(pieces) = self.next_run(from, request, &distrusted, now, cluster_size)
         {
             *next_lease += 1;
-            tracing::debug!(task = %self.task, %from, first = pieces.first.0, count = pieces.count, urgent = ?request.urgent, "lease");
+            tracing::debug!(
+                task = %self.task,
+                %from,
+                first = pieces.first.0,
+                count = pieces.count,
+                urgent = ?request.urgent,
+                "lease"
+            );
             return Ok(PullPieceResponse::Lease(self.leases.grant(
                 LeaseId(*next_lease),
                 from,
@@ -325,7 +332,12 @@ impl Swarm {
             .map(|lease| self.leases.renew(lease, from, now).is_some());
         match request.pause.0.filter(|_| held == Some(true)) {
             Some(pause) if request.release => {
-                tracing::debug!(task = %self.task, %from, ?pause, "the registry asked for a backoff");
+                tracing::debug!(
+                    task = %self.task,
+                    %from,
+                    ?pause,
+                    "the registry asked for a backoff"
+                );
                 self.pauses.told(from, pause, now);
             }
             // A registry that has delivered any piece has the blob and is merely slow.

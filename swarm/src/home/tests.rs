@@ -1,4 +1,4 @@
-// A simulation needs some instant to start at; from there its own clock moves it.
+// A simulation needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods)]
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -49,7 +49,7 @@ impl Rig {
         self.pull_from(byte, 0, urgent, can_fetch)
     }
 
-    /// One that lacks, and is not offered, what lies behind `first`.
+    /// Sends a PullPiece that lacks all pieces from `first` on.
     fn pull_from(
         &mut self,
         byte: u8,
@@ -124,7 +124,7 @@ fn every_piece_is_leased_once_in_few_requests() {
             if fetched.is_full() {
                 break;
             }
-            // Others may not be sent to the registry for what is held; forget the holders to go on leasing.
+            // Held pieces would return sources instead of a lease, so list nothing as lacking.
             let lacking = PullPieceRequest {
                 task: task(),
                 have: None,
@@ -178,7 +178,8 @@ fn who_is_alone_has_long_runs_and_as_many_as_others_together() {
         rig.pull(1, None, true),
         PullPieceResponse::Wait { .. }
     ));
-    // Another comes: what has begun goes on, and no more until there are few enough for two.
+    // A second member joins. Running leases continue, but new ones wait until the count fits two
+    // members.
     rig.register(2);
     assert!(matches!(
         rig.pull(1, None, true),
@@ -222,7 +223,10 @@ fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
         (1..=3).for_each(|byte| drop(rig.register(byte)));
         let first = rig.lease(1);
         assert!(
-            matches!(rig.pull(2, None, true), PullPieceResponse::Wait { retry_after, .. } if retry_after == times::MOMENT),
+            matches!(
+                rig.pull(2, None, true),
+                PullPieceResponse::Wait { retry_after, .. } if retry_after == times::MOMENT
+            ),
             "it shall come again soon"
         );
         (rig, first)
@@ -274,12 +278,12 @@ fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
         assert_eq!(
             lease.pieces.first,
             PieceIndex(0),
-            "what is given back is the next one's"
+            "a released run is leased again"
         );
     }
     rig.lease(2);
 
-    // A home that takes over does not know yet what there is.
+    // A home that takes over does not yet know which pieces exist.
     let mut rig = Rig::new(3);
     for byte in 1..=3 {
         let moved = RegisterRequest {
@@ -304,7 +308,7 @@ fn a_lease_lapses_without_progress_and_goes_to_another() {
     let second = rig.lease(2);
     assert!(!first.pieces.contains(second.pieces.first));
     rig.report(1, Some(first), 0, 3);
-    // Both are alive, and neither gets anything from the registry.
+    // Both are alive, but neither receives anything from the registry.
     let lapse = rig.now + times::TIMEOUT;
     while rig.now + Duration::from_millis(100) < lapse {
         rig.now += Duration::from_millis(100);
@@ -318,7 +322,7 @@ fn a_lease_lapses_without_progress_and_goes_to_another() {
         LeaseState::Held
     );
     rig.now += Duration::from_millis(1);
-    // The first three pieces arrived; the rest of the first run is free again, from piece 3 on.
+    // The first three pieces arrived. The rest of the first run is free again.
     assert_eq!(
         rig.report(1, Some(first), 3, 1).lease,
         LeaseState::Over,
@@ -349,7 +353,10 @@ fn the_lease_of_a_silent_fetcher_is_free_soon() {
     rig.now += times::SILENCE - Duration::from_millis(1);
     let urgent = Some(lease.pieces.first.0);
     assert!(
-        !matches!(rig.pull(2, urgent, true), PullPieceResponse::Lease(other) if other.pieces.first == lease.pieces.first)
+        !matches!(
+            rig.pull(2, urgent, true),
+            PullPieceResponse::Lease(other) if other.pieces.first == lease.pieces.first
+        )
     );
     rig.now += Duration::from_millis(1);
     let PullPieceResponse::Lease(single) = rig.pull(2, urgent, true) else {
@@ -431,7 +438,7 @@ fn holders_are_named_before_the_registry() {
         }
         other => panic!("{other:?}"),
     }
-    // Node 2 cannot reach node 1: it gets an urgent lease, while node 3 is still sent to node 1.
+    // Node 2 cannot reach node 1 and gets an urgent lease. Node 3 is still sent to node 1.
     let complaint = ClientErrorRequest {
         task: task(),
         peer: node(1),
@@ -469,7 +476,7 @@ fn who_leaves_is_named_no_more_and_frees_his_lease() {
     assert_eq!(
         rig.lease(2).pieces.first,
         PieceIndex(0),
-        "what only the leaver held is fetched again"
+        "pieces of a departed member are refetched"
     );
 }
 
@@ -483,7 +490,7 @@ fn another_length_is_refused() {
         rig.home.register(node(2), request, rig.now),
         Err(TrackerError::Refused { .. })
     ));
-    // The home's piece size is binding, whatever the caller's.
+    // The home's piece size overrides the caller's.
     let coarse = Geometry::new(64 << 20, PieceSize::new(4 << 20).unwrap()).unwrap();
     let request = RegisterRequest::new(task(), Some(coarse), Some(Bitmap::full(16)));
     assert_eq!(
@@ -501,7 +508,7 @@ fn neighbourhoods_are_even() {
     for byte in 1..=200 {
         rig.register(byte);
     }
-    // Nobody is a newcomer any more.
+    // No member counts as a newcomer any more.
     rig.now += Duration::from_secs(1);
     for byte in 1..=200 {
         rig.register(byte);
@@ -517,8 +524,8 @@ fn neighbourhoods_are_even() {
     );
 }
 
-/// Whoever is introduced to those alone who came just before stands in a chain: with a thousand members a piece would need many
-/// steps from one end to the other, and all would wait for it.
+/// Introducing each member only to its predecessors would form a chain. With a thousand members, a
+/// piece would need many hops to cross it, and all would wait.
 #[test]
 fn members_that_come_together_are_few_steps_from_each_other() {
     let (mut home, now) = (Home::new(node(0), 1), Instant::now());
@@ -611,8 +618,8 @@ fn a_length_is_forgotten_with_the_last_who_claimed_it() {
     assert_eq!(rig.lease(1).pieces.first, PieceIndex(0));
 }
 
-/// A thousand members and 4096 pieces: what a home does for one call must not grow with their product, or it answers
-/// nobody in time. The work is counted in virtual calls per real second, with a wide margin for a slow machine.
+/// With a thousand members and 4096 pieces, the cost of a call must not grow with their product, or
+/// the home would time out. The test measures real time, with a wide margin for slow machines.
 #[test]
 fn a_home_of_a_thousand_answers_in_time() {
     let geometry = Geometry::new(4096 << 20, PieceSize::new(1 << 20).unwrap()).unwrap();
@@ -625,7 +632,7 @@ fn a_home_of_a_thousand_answers_in_time() {
         NodeId::from_bytes(bytes)
     };
     for n in 0..1000 {
-        // The last holds everything, and the asker cannot reach it.
+        // The last member holds everything, and the caller cannot reach it.
         let have = (n == 999).then(|| Bitmap::full(4096));
         let request = RegisterRequest::new(task(), Some(geometry), have);
         home.register(member(n), request, now).unwrap();
@@ -712,7 +719,8 @@ fn complain(rig: &mut Rig, byte: u8, about: u8, kind: ErrorKind) {
         .unwrap();
 }
 
-/// Lists from the wire are short in bytes and may name everything again and again; a home works for all tasks in turn.
+/// A short list from the wire can repeat the whole blob many times, and a home serves all its tasks
+/// in sequence.
 #[test]
 fn a_report_is_read_no_further_than_the_blob_has_pieces() {
     let mut rig = Rig::new(3);
@@ -759,7 +767,7 @@ fn invented_tasks_do_not_fill_the_memory_nor_drive_out_what_is_pulled() {
     let mut rig = Rig::new(3);
     rig.register(1);
     rig.register(2);
-    // As many pieces as a task may have.
+    // The maximum number of pieces.
     let most = Geometry::new(1 << 40, PieceSize::new(16 << 20).unwrap()).unwrap();
     assert_eq!(most.pieces(), 65_536);
     for n in 0..1000_u32 {

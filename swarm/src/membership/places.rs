@@ -38,7 +38,8 @@ impl Membership {
                     self.warned = Some(now);
                     tracing::warn!(
                         known = MEMBERS_MAX,
-                        "the member limit is reached, so newcomers are ignored: the cluster is too large or a peer is fabricating members"
+                        "the member limit is reached, so newcomers are ignored: the cluster is \
+                         too large or a peer is fabricating members"
                     );
                 }
                 return true;

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
-//! A seeded network in virtual time. Every run with the same seed is the same run.
+//! Tests on a seeded network in virtual time. The same seed gives the same run.
 
 mod hostile;
 mod network;
@@ -60,7 +60,7 @@ fn whoever_leaves_is_gone_within_two_seconds() {
 
 #[test]
 fn a_restarted_member_replaces_its_old_self() {
-    // Whether its clock went on, stood still or went back.
+    // Its clock has advanced, stood still or gone back.
     for (epoch, within) in [(1_000_600, 3), (1_000_000, 5), (996_400, 5)] {
         let mut network = started(10, 10);
         network.run_until(secs(10), Network::is_complete).unwrap();
@@ -133,7 +133,7 @@ fn nobody_judges_whom_it_cannot_speak_to() {
     for number in 0..6 {
         assert_eq!(network.news(number), [], "{number}");
     }
-    // The address that the others tell leads nowhere from there.
+    // The addresses that the others advertise are unreachable from the IPv6 host.
     let reached = network.member(5).roster().members;
     assert!(
         reached
@@ -213,7 +213,7 @@ fn a_tenth_lost_kills_nobody() {
 
 #[test]
 fn a_cold_start_with_a_tenth_lost_takes_seconds() {
-    // Without comparisons of views 100 take up to half a minute, and 300 more than one.
+    // Without view comparisons, 100 members take up to half a minute, and 300 more than a minute.
     for (count, seed) in [(20, 21), (100, 22), (100, 23), (100, 24), (300, 25)] {
         let mut network = Network::new(seed);
         network.loss = 0.1;
@@ -258,7 +258,7 @@ fn clusters_do_not_mix() {
     }
     network.run_for(secs(30));
     for number in 0..10 {
-        // The others' only seed is of the wrong cluster: they stay alone.
+        // The odd members' only seed belongs to the other cluster, so they stay alone.
         assert_eq!(
             network.member(number).members().len(),
             if number % 2 == 0 { 4 } else { 0 }
@@ -320,7 +320,7 @@ fn a_run_is_the_same_every_time() {
 fn one_address_for_two_members_does_not_flood() {
     let mut network = started(5, 17);
     network.run_until(secs(10), Network::is_complete).unwrap();
-    // A sixth claims the address of the third without ever hearing what is sent there.
+    // A sixth member claims the address of the third but receives nothing sent there.
     network.start_impostor(9, 3);
     network.clear_news();
     network.run_for(secs(30));

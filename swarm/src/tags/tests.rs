@@ -1,4 +1,4 @@
-// A simulation needs some instant to start at; from there its own clock moves it.
+// A simulation needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 use proptest::prelude::*;
@@ -36,7 +36,7 @@ fn means(byte: u8, age: Duration) -> TagNews {
     }
 }
 
-/// One home, one kind of asker.
+/// One home and one `Accept` variant.
 struct Home {
     tags: Tags,
     now: Instant,
@@ -82,7 +82,7 @@ fn one_asks_and_all_learn_of_it_until_it_is_too_old() {
     assert!(matches!(home.ask(2), TagAnswer::Means { .. }));
     home.now += Duration::from_nanos(1);
     assert_eq!(home.ask(2), TagAnswer::Ask, "as old as is of use to nobody");
-    // To one who is content with less it still is.
+    // A caller that accepts older results still gets it.
     let answer = home
         .tags
         .ask(node(3), tag(1), accepts(0), MINUTE * 2, home.now);
@@ -104,7 +104,7 @@ fn who_does_not_answer_is_waited_for_no_longer_than_that() {
     home.now += Duration::from_nanos(1);
     assert_eq!(home.ask(2), TagAnswer::Ask);
     assert!(home.waits(3));
-    // The first one's failure is not the second one's.
+    // The first member's failure does not affect the second.
     home.tell(
         1,
         TagNews::Failed {
@@ -167,9 +167,9 @@ fn what_was_asked_before_a_push_does_not_come_back() {
     home.tell(3, TagNews::Forget);
     assert_eq!(home.ask(2), TagAnswer::Ask);
     home.now += SECOND;
-    // Asked a moment before the push, said a second later.
+    // Resolved just before the push, and reported a second later.
     home.tell(1, means(1, SECOND + Duration::from_nanos(1)));
-    assert!(home.waits(3), "who was told to ask is still asking");
+    assert!(home.waits(3), "the designated member is still asking");
     home.tell(2, means(2, SECOND / 2));
     assert_eq!(
         home.ask(3),
@@ -226,7 +226,7 @@ fn nonsense_is_not_kept() {
         },
     );
     assert_eq!(home.tags.tags.len(), 0);
-    // And nobody gets what is a day old, however long it is of use to him.
+    // A result that is a day old is never returned, whatever age the caller accepts.
     home.tell(1, means(1, TTL_MAX - SECOND));
     let ask = |home: &mut Home| {
         home.tags
@@ -325,15 +325,18 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Whatever is said in whatever order: an answer was told by somebody for this tag and kind, is as young as was asked for and
-    /// was not asked for before the tag was written; and one member at a time is sent to the registry.
+    /// For any sequence of steps, a result was reported for this tag and variant, is fresh enough,
+    /// and does not predate the last push. Only one member at a time is sent to the registry.
     #[test]
-    fn answers_are_young_enough_and_one_asks_at_a_time(steps in proptest::collection::vec(step(), 1..200)) {
+    fn answers_are_young_enough_and_one_asks_at_a_time(
+        steps in proptest::collection::vec(step(), 1..200),
+    ) {
         let (mut tags, start) = (Tags::default(), Instant::now());
         let mut now = start;
         let mut told: Vec<(u32, u8, u8, Duration, Instant)> = Vec::new();
         let mut forgotten = [None; 3];
-        let mut asking: std::collections::BTreeMap<(u32, u8), (u8, Instant)> = std::collections::BTreeMap::new();
+        let mut asking: std::collections::BTreeMap<(u32, u8), (u8, Instant)> =
+            std::collections::BTreeMap::new();
         for step in steps {
             match step {
                 Step::Pass { millis } => now += Duration::from_millis(millis),
@@ -350,7 +353,8 @@ proptest! {
                 }
                 Step::Means { from, tag: of, kind, digest, age } => {
                     let age = Duration::from_secs(age);
-                    let news = TagNews::Means { accepts: accepts(kind), meaning: meaning(digest), age };
+                    let news =
+                        TagNews::Means { accepts: accepts(kind), meaning: meaning(digest), age };
                     tags.tell(node(from), tag(of), news, now);
                     told.push((of, kind, digest, age, now));
                     asking.remove(&(of, kind));
@@ -360,8 +364,13 @@ proptest! {
                     match tags.ask(node(from), tag(of), accepts(kind), fresh, now) {
                         TagAnswer::Means { meaning: said, age } => {
                             prop_assert!(age < fresh);
-                            let is_it = |(tag, k, digest, then, at): &(u32, u8, u8, Duration, Instant)| {
-                                *tag == of && *k == kind && meaning(*digest) == said && *then + (now - *at) == age
+                            let is_it = |
+                                (tag, k, digest, then, at): &(u32, u8, u8, Duration, Instant)
+                            | {
+                                *tag == of
+                                    && *k == kind
+                                    && meaning(*digest) == said
+                                    && *then + (now - *at) == age
                             };
                             prop_assert!(told.iter().any(is_it));
                             if let Some(at) = forgotten[of as usize] {
@@ -373,7 +382,9 @@ proptest! {
                                 prop_assert!(now - since >= times::GONE);
                             }
                         }
-                        TagAnswer::Wait { retry_after } => prop_assert!(retry_after <= times::SILENCE),
+                        TagAnswer::Wait { retry_after } => {
+                            prop_assert!(retry_after <= times::SILENCE)
+                        }
                     }
                 }
             }

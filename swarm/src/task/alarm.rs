@@ -37,7 +37,7 @@ impl Alarm {
         self.deadline = None;
     }
 
-    /// Moves the deadline forward to `at` if it is later.
+    /// Lowers the deadline to `at` if that is earlier.
     pub(super) fn sooner(&mut self, at: Instant) {
         self.deadline = self.deadline.map(|deadline| deadline.min(at));
     }

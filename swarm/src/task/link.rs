@@ -371,7 +371,12 @@ impl Task {
                 .is_some_and(|at| now >= at)
         {
             if let Some((home, last)) = self.link.home().zip(self.link.silent_since()) {
-                tracing::debug!(task = %self.id, %home, silent = ?now.saturating_duration_since(last), "leaving a silent home");
+                tracing::debug!(
+                    task = %self.id,
+                    %home,
+                    silent = ?now.saturating_duration_since(last),
+                    "leaving a silent home"
+                );
                 self.patience.give_up(home, last, now);
             }
             self.link.turn_to(self.link.at + 1, now);

@@ -295,9 +295,14 @@ impl Origin {
         self.runs.retain(|id, run| {
             // A finished run needs no `Stop`.
             let finished = run.next >= run.pieces.end();
-            let own =
-                |lease: &&Lease| run.pieces.contains(lease.pieces.first) && lease.pieces.end() <= run.pieces.end();
-            let Some(lease) = leases.iter().find(own).filter(|lease| finished || run.next < lease.pieces.end()) else {
+            let own = |lease: &&Lease| {
+                run.pieces.contains(lease.pieces.first) && lease.pieces.end() <= run.pieces.end()
+            };
+            let Some(lease) = leases
+                .iter()
+                .find(own)
+                .filter(|lease| finished || run.next < lease.pieces.end())
+            else {
                 if !finished {
                     tracing::debug!(%home, run = ?id, "run not leased by the new home");
                     stopped.push(Action::Stop { run: *id });

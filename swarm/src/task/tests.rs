@@ -1,4 +1,5 @@
-//! Seeded pulls in virtual time: real homes, downloaders and upload queues on the toy network of [`net`].
+//! Seeded pulls in virtual time, with real homes, downloaders and upload queues on the toy network
+//! of [`net`].
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -32,7 +33,7 @@ fn a_cold_pull_costs_the_registry_one_copy() {
             "seed {seed}: {} requests",
             net.requests
         );
-        // One node alone takes 600 ms; the last of many shall not take much longer.
+        // A lone node takes 600 ms. The last of many should not take much longer.
         let last = net
             .nodes
             .iter()
@@ -66,7 +67,7 @@ fn the_rest_finish_when_any_node_dies() {
         let at = Duration::from_millis(net.rng.random_range(20..400));
         net.push(at, victim, net::Event::Kill);
         net.run();
-        // What only the dead one held or had leased is fetched again, nothing else.
+        // Only the pieces that the dead node alone held or had leased are fetched again.
         assert!(
             net.fetched() <= 200 + 70,
             "seed {seed}: {} pieces",

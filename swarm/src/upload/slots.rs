@@ -76,8 +76,8 @@ impl Slots {
         self.allowed
     }
 
-    /// Records one upload: its `bytes`, how long it `took`, how many ran at the same time (`of`), and the download rate in bytes
-    /// per second (`gets`), if there is one.
+    /// Records one upload: its `bytes`, how long it `took`, how many ran at the same time (`of`),
+    /// and the download rate in bytes per second (`gets`), if there is one.
     pub(super) fn gave(&mut self, bytes: u32, took: Duration, of: usize, gets: Option<u64>) {
         let Some(gets) = gets else {
             *self = Self::between(self.least, self.most);

@@ -1,4 +1,4 @@
-//! A DNS server on loopback whose records, failures and slowness are what a test says. Speaks UDP and TCP on one port.
+//! A scripted DNS server on loopback. It serves UDP and TCP on one port.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,13 +11,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
-/// The largest answer over UDP: what resolvers offer to take these days.
+/// The largest UDP response that current resolvers accept.
 const UDP_BYTES_MAX: usize = 1232;
 
-/// The largest answer over TCP, whose length is said in two bytes.
+/// The largest TCP response. Its length prefix has two bytes.
 const TCP_BYTES_MAX: usize = u16::MAX as usize;
 
-/// What the server does with questions.
+/// How the server treats queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mood {
     Answers,
@@ -25,12 +25,12 @@ pub(crate) enum Mood {
     Silent,
 }
 
-/// What it knows, and what it was asked.
+/// The server's records and query log.
 pub(crate) struct Zone {
     pub(crate) mood: Mood,
-    /// Refuses names below this one's labels, as dnsmasq does without a server to forward to.
+    /// Names with this prefix are refused, as dnsmasq does without an upstream server.
     pub(crate) refused: Option<String>,
-    /// Whether the addresses of SRV targets come along.
+    /// Whether responses include the addresses of SRV targets.
     pub(crate) brings_along: bool,
     records: BTreeMap<(Name, RecordType), Vec<Record>>,
     pub(crate) asked: Vec<(String, RecordType)>,
@@ -69,7 +69,7 @@ impl Zone {
         );
     }
 
-    /// What does not fit is left out, and the answer says so, over TCP as well: so CoreDNS does it.
+    /// Truncates an oversized response and flags it, even over TCP, as CoreDNS does.
     fn answer(&mut self, question: &Message, limit: usize) -> Option<Vec<u8>> {
         let query = question.queries.first()?;
         let name = query.name().to_lowercase();
@@ -129,7 +129,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) async fn start() -> Self {
-        // The same port twice: whoever took the other one in between makes for another try.
+        // Bind one port for both protocols, and retry if it is taken for TCP.
         let (udp, tcp) = loop {
             let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
             if let Ok(tcp) = TcpListener::bind(udp.local_addr().unwrap()).await {

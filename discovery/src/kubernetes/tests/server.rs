@@ -1,5 +1,5 @@
-//! An HTTP server that speaks list and watch as the Kubernetes API does, with failures that a test says. One kind of
-//! objects, whichever path is asked for.
+//! A mock of the Kubernetes list and watch API with scripted failures. It serves one kind of object
+//! under every path.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -20,19 +20,19 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// What becomes of the next request of a kind.
+/// The outcome of the next request of a kind.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// It is answered.
+    /// A normal response.
     None,
     Status(u16),
-    /// No answer, until the client gives up.
+    /// No response until the client gives up.
     Hangs,
-    /// An answer that is not JSON.
+    /// A response that is not JSON.
     Garbage,
 }
 
-/// A request as a test wants to see it.
+/// A recorded request.
 #[derive(Clone, Debug)]
 pub(crate) struct Asked {
     pub(crate) path: String,
@@ -55,26 +55,27 @@ impl Asked {
 pub(crate) struct State {
     objects: BTreeMap<String, Value>,
     version: u64,
-    /// Lines of a watch, by the version at which they came.
+    /// Watch events with their versions.
     history: Vec<(u64, String)>,
-    /// Versions below this are forgotten: whoever asks for them gets 410.
+    /// Versions below this are compacted and return 410.
     oldest: u64,
-    /// Whether a version that is too old is told in the stream, as servers do, or as the answer's status.
+    /// Whether an expired version is reported in the stream, as real servers do, or as the HTTP
+    /// status.
     expires_in_stream: bool,
     pub(crate) list_faults: VecDeque<Fault>,
     pub(crate) watch_faults: VecDeque<Fault>,
     pub(crate) asked: Vec<Asked>,
     page_max: usize,
-    /// Lines of the history that have left on the watch that looked last.
+    /// The history lines sent on the most recently polled watch.
     sent: usize,
-    /// Watches that somebody listens to.
+    /// The number of open watches.
     pub(crate) watching: usize,
-    /// Bytes of all answers.
+    /// The total size of all responses.
     pub(crate) bytes: usize,
 }
 
 impl State {
-    /// Whether all lines are on their way.
+    /// Whether all lines have been sent.
     pub(crate) fn all_sent(&self) -> bool {
         self.sent == self.history.len()
     }
@@ -98,7 +99,7 @@ impl State {
 /// The server. Stops when it is dropped.
 pub(crate) struct Server {
     state: Arc<Mutex<State>>,
-    /// Counts changes; and how often all watches were cut.
+    /// Counts the changes and the times that all watches were aborted.
     changes: watch::Sender<(u64, u64)>,
     dir: TempDir,
     address: SocketAddr,
@@ -139,14 +140,19 @@ impl Server {
         }
     }
 
-    /// A file that says how this server is reached.
+    /// Writes a kubeconfig for this server.
     pub(crate) fn kubeconfig(&self) -> PathBuf {
         let path = self.dir.path().join("kubeconfig");
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "test",
-            "clusters": [{"name": "test", "cluster": {"server": format!("http://{}", self.address)}}],
+            "clusters": [
+                {"name": "test", "cluster": {"server": format!("http://{}", self.address)}}
+            ],
             "users": [{"name": "test", "user": {"token": "of-the-agent"}}],
-            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test", "namespace": "of-the-pod"}}],
+            "contexts": [{
+                "name": "test",
+                "context": {"cluster": "test", "user": "test", "namespace": "of-the-pod"}
+            }],
         });
         std::fs::write(&path, config.to_string()).unwrap();
         path
@@ -156,7 +162,7 @@ impl Server {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an object, or changes it.
+    /// Adds or updates an object.
     pub(crate) fn put(&self, name: &str, mut object: Value) {
         let mut state = self.state();
         state.version += 1;
@@ -194,7 +200,7 @@ impl Server {
         self.changed(state);
     }
 
-    /// Sends a bookmark at the newest version, which goes on by as many as given first.
+    /// Advances the version by `versions` and sends a bookmark.
     pub(crate) fn bookmark(&self, versions: u64) {
         let mut state = self.state();
         state.version += versions;
@@ -207,7 +213,7 @@ impl Server {
         self.changed(state);
     }
 
-    /// Sends a line as it is, which stands for a change that the client cannot know.
+    /// Sends a raw line, which stands for a change that the client misses.
     pub(crate) fn line(&self, line: &str) {
         let mut state = self.state();
         state.version += 1;
@@ -215,14 +221,14 @@ impl Server {
         self.changed(state);
     }
 
-    /// Forgets all history, as compaction does.
+    /// Drops all history, as compaction does.
     pub(crate) fn forget(&self, told_in_stream: bool) {
         let mut state = self.state();
         state.oldest = state.version;
         state.expires_in_stream = told_in_stream;
     }
 
-    /// Breaks all watches off, without an end.
+    /// Aborts all watches.
     pub(crate) fn cut(&self) {
         self.changes.send_modify(|(_, cuts)| *cuts += 1);
     }
@@ -251,7 +257,7 @@ async fn serve(
         let (state, changes) = (state.clone(), changes.clone());
         connections.spawn(async move {
             let service = service_fn(|request| answer(request, state.clone(), changes.clone()));
-            // Broken off on purpose, or by the client.
+            // The test or the client may abort the connection.
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
                 .await;
@@ -324,7 +330,7 @@ async fn answer(
     })
 }
 
-/// Changes a node's taints as a merge patch says, unless the node has another version by now. Returns the status.
+/// Applies a merge patch to a node's taints, unless its version has changed. Returns the status.
 fn change(state: &mut State, name: &str, patch: &Value) -> u16 {
     state.version += 1;
     let version = json!(state.version.to_string());
@@ -358,7 +364,7 @@ fn list(asked: &Asked, state: &State) -> (Answer, usize) {
     (whole(200, list), bytes)
 }
 
-/// Counts a watch for as long as its answer is there.
+/// Counts a watch while its response exists.
 struct Watching(Arc<Mutex<State>>);
 
 impl Watching {
@@ -377,7 +383,7 @@ impl Drop for Watching {
     }
 }
 
-/// The lines after a version, as they come, until the watch is cut.
+/// Streams the lines after a version until the watch is aborted.
 fn follow(since: u64, state: Arc<Mutex<State>>, changes: watch::Receiver<(u64, u64)>) -> Answer {
     let cuts = changes.borrow().1;
     let start = state
@@ -426,7 +432,8 @@ fn status(code: u16) -> Value {
     } else {
         "InternalError"
     };
-    json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "code": code, "reason": reason,
+    json!({"kind": "Status", "apiVersion": "v1", "status": "Failure",
+        "code": code, "reason": reason,
         "message": "as the test says"})
 }
 

@@ -51,7 +51,14 @@ impl Swarm {
             return Err(TrackerError::NotRegistered { task: self.task });
         }
         self.last_used = now;
-        tracing::debug!(task = %self.task, %from, peer = %request.peer, kind = ?request.kind, pieces = ?request.pieces, "a member reported a peer failure");
+        tracing::debug!(
+            task = %self.task,
+            %from,
+            peer = %request.peer,
+            kind = ?request.kind,
+            pieces = ?request.pieces,
+            "a member reported a peer failure"
+        );
         // One corrupt piece is no reason to avoid the holder of all the others. The holder reports
         // the piece when it has it again.
         let lacks = request.kind == ErrorKind::NotFound && !request.pieces.is_empty();

@@ -1,4 +1,4 @@
-//! Who failed others is named to nobody for a while.
+//! A member that has failed others is not offered as a source for a while.
 
 use super::*;
 
@@ -12,7 +12,8 @@ fn is_named(response: &PullPieceResponse, byte: u8) -> bool {
     }
 }
 
-/// Row 28: one complaint hides a member from him who complains, two hide it from everybody, for [`times::MEMORY`].
+/// Row 28: one complaint hides a member from the complainant, and two hide it from all members, for
+/// [`times::MEMORY`].
 #[test]
 fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
     for kind in [ErrorKind::Mismatch, ErrorKind::Unreachable] {
@@ -32,7 +33,7 @@ fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
         complain(&mut rig, 1, bad, kind);
         assert!(
             !is_named(&rig.pull(1, None, false), bad),
-            "not to him who complained"
+            "not to the complainant"
         );
         assert!(
             (2..=4).all(|byte| is_named(&rig.pull(byte, None, false), bad)),
@@ -52,10 +53,10 @@ fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
         assert_eq!(
             rig.lease(5).pieces.first,
             PieceIndex(0),
-            "what only that member held is fetched from the registry"
+            "pieces that only it held are fetched from the registry"
         );
 
-        // The first complaint is forgotten, then the second.
+        // The first complaint expires, then the second.
         rig.now += times::MEMORY - Duration::from_secs(1) - Duration::from_millis(1);
         assert!(
             !is_named(&rig.pull(4, None, false), bad),
@@ -70,7 +71,7 @@ fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
         );
         assert!(
             !is_named(&rig.pull(2, None, false), bad),
-            "which still holds for him who made it"
+            "which still applies to its complainant"
         );
         rig.now += Duration::from_secs(1);
         assert!(is_named(&rig.pull(2, None, false), bad));
@@ -79,7 +80,8 @@ fn a_member_that_failed_two_is_named_to_nobody_for_a_while() {
     }
 }
 
-/// Who stands still for a moment is silent to all who wait for him. What only he has is not fetched again for that.
+/// A briefly stalled member is silent to all its peers. That alone must not cause its pieces to be
+/// fetched again.
 #[test]
 fn silence_to_others_counts_if_it_is_silence_to_the_home_or_comes_again() {
     let mut rig = Rig::new(6);
@@ -103,7 +105,8 @@ fn silence_to_others_counts_if_it_is_silence_to_the_home_or_comes_again() {
     );
 }
 
-/// Nobody gets himself cleared, or another blamed, by complaining about himself or for others.
+/// A member cannot clear itself or blame another by complaining about itself or on behalf of
+/// others.
 #[test]
 fn complaints_about_oneself_and_of_strangers_do_not_count() {
     let mut rig = Rig::new(6);

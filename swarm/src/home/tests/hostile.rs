@@ -1,19 +1,19 @@
-//! What one member can do to the others' pulls by what it says to their home, as figures.
+//! Measures the harm that one member can do to other pulls by lying to their home.
 
 use super::*;
 
-/// The member that means harm.
+/// The malicious member.
 const LIAR: u8 = 99;
 
-/// What a pull took, and how many pieces came from the registry for it.
+/// The duration of a pull and the number of pieces that it fetched from the registry.
 #[derive(Debug)]
 struct Pulled {
     took: Duration,
     fetched: u32,
 }
 
-/// Lets a member get all pieces while its client reads them in order. Whatever it may fetch, or is sent to, comes at once. Before it
-/// asks, `disturb` has its turn, which is told the piece that the client waits for.
+/// Pulls all pieces while a client reads them in order. Leased and listed pieces arrive instantly.
+/// `disturb` runs before each request and receives the piece that the client is waiting for.
 fn pull_all(rig: &mut Rig, byte: u8, mut disturb: impl FnMut(&mut Rig, u32)) -> Pulled {
     rig.register(byte);
     let (start, mut since) = (rig.now, rig.now);
@@ -57,7 +57,7 @@ fn pull_all(rig: &mut Rig, byte: u8, mut disturb: impl FnMut(&mut Rig, u32)) -> 
     }
 }
 
-/// The liar says that its lease goes on; tells whether it does.
+/// Renews the liar's lease and returns whether it is still held.
 fn renew(rig: &mut Rig, lease: Lease, pause: Option<Pause>) -> bool {
     let (lease, pieces) = (Some(lease.id), Vec::new());
     let request = ReportPieceRequest {
@@ -74,7 +74,8 @@ fn renew(rig: &mut Rig, lease: Lease, pause: Option<Pause>) -> bool {
         == LeaseState::Held
 }
 
-/// It says that its registry sends something; or that it works on the answer, for which some take minutes.
+/// The liar claims that its registry is sending, or is preparing a response, which can take
+/// minutes.
 #[test]
 fn who_renews_a_lease_and_brings_nothing_holds_a_client_up_for_less_than_a_minute() {
     let works = Some(Pause {
@@ -106,7 +107,7 @@ fn who_renews_a_lease_and_brings_nothing_holds_a_client_up_for_less_than_a_minut
 
 #[test]
 fn who_says_that_it_is_another_home_holds_a_client_up_for_ten_seconds_in_all() {
-    // All at once, or always the piece that the client waits for.
+    // The liar claims all pieces at once, or always the one that the client is waiting for.
     for all in [true, false] {
         let mut rig = Rig::new(10);
         let pulled = pull_all(&mut rig, 1, |rig, next| {
@@ -172,7 +173,7 @@ fn name(number: u32) -> NodeId {
     NodeId::from_bytes(bytes)
 }
 
-/// Each of them could have a bitmap of 8 KiB for each task.
+/// Each fabricated member could have an 8 KiB bitmap per task.
 #[test]
 fn who_comes_under_many_names_fills_no_more_memory_than_there_is_for_tasks() {
     let most = Geometry::new(1 << 40, PieceSize::new(16 << 20).unwrap()).unwrap();

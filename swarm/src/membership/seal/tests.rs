@@ -1,4 +1,4 @@
-// A simulation needs some instant to start at; from there its own clock moves it.
+// A simulation needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods)]
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 
 use super::*;
 
-/// One end: what it sends with and what it opens with.
+/// One endpoint, with its sealer and opener.
 struct End {
     sealer: Sealer,
     opener: Opener,
@@ -64,7 +64,7 @@ fn delivered(plaintexts: &[&[u8]]) -> Outcome {
     )
 }
 
-/// Lets `to` find out that `from` lives.
+/// Completes the challenge that proves `from` to `to`.
 fn introduce(from: &mut End, to: &mut End) {
     let challenge = {
         let hello = from.seal(b"hello");
@@ -85,7 +85,7 @@ fn strangers_converge() {
     assert_eq!(b.open(&answer), delivered(&[b"first", b"second"]));
     let third = a.seal(b"third");
     assert_eq!(b.open(&third), delivered(&[b"third"]));
-    // The other way round is proven on its own.
+    // The other direction is proven separately.
     introduce(&mut b, &mut a);
 }
 
@@ -110,7 +110,7 @@ fn a_lost_challenge_is_repeated_by_a_later_datagram() {
     assert_ne!(lost, again);
     let answer = a.ask(&again);
     assert_eq!(b.open(&answer), delivered(&[b"first", b"second"]));
-    // Both challenges arrived after all: the second answer is of no use and no harm.
+    // Both challenges arrived after all. The second answer is redundant and harmless.
     let late = a.ask(&lost);
     assert_eq!(b.open(&late), delivered(&[]));
 }
@@ -143,7 +143,7 @@ fn a_recording_of_an_earlier_run_changes_nothing() {
     let words = old.seal(b"somebody is dead");
     drop(old);
 
-    // b is another run, and so is whoever has the old address now.
+    // Both b and the member at the old address have restarted.
     let (mut b, mut new) = (End::new(&keys, 3), End::new(&keys, 4));
     let challenge = b.ask(&words);
     assert_eq!(
@@ -285,11 +285,17 @@ proptest! {
         prop_assert!(matches!(outcome, Outcome::Drop(_)), "{outcome:?}");
         datagram[bit / 8] ^= 1 << (bit % 8);
         let outcome = b.open(&datagram);
-        prop_assert!(!matches!(outcome, Outcome::Drop(_)), "the damaged one moved nothing: {outcome:?}");
+        prop_assert!(
+            !matches!(outcome, Outcome::Drop(_)),
+            "the damaged one moved nothing: {outcome:?}"
+        );
     }
 
     #[test]
-    fn noise_never_panics(noise in prop::collection::vec(any::<u8>(), 0..1300), labelled in any::<bool>()) {
+    fn noise_never_panics(
+        noise in prop::collection::vec(any::<u8>(), 0..1300),
+        labelled in any::<bool>(),
+    ) {
         let (_, mut b) = pair();
         let mut noise = noise;
         if labelled && noise.len() > 6 {

@@ -1,4 +1,4 @@
-//! What one member can do to the others' view of the cluster, as figures.
+//! Measures the harm that one member can do to the other members' views.
 
 use darter_tracker::Role;
 use foca::{Codec as _, PostcardCodec};
@@ -6,7 +6,7 @@ use rand::RngExt as _;
 
 use super::*;
 
-/// The member that means harm.
+/// The malicious member.
 const LIAR: usize = 9;
 
 fn told(members: &[foca::Member<Identity>]) -> Comparison {
@@ -17,7 +17,7 @@ fn told(members: &[foca::Member<Identity>]) -> Comparison {
     Comparison::Told(told)
 }
 
-/// As many as fit into a datagram.
+/// Fabricates as many identities as fit in a datagram.
 fn made_up(rng: &mut StdRng) -> Vec<Identity> {
     let one = |_| {
         let [b, c, d]: [u8; 3] = rng.random();
@@ -35,8 +35,8 @@ fn made_up(rng: &mut StdRng) -> Vec<Identity> {
     (0..28).map(one).collect()
 }
 
-/// Says ten times a second for half a minute to everybody that all `victims` are dead. Gives the part of that time for which the
-/// others did not know them.
+/// Reports all `victims` as dead to every member, ten times a second for half a minute. Returns the
+/// fraction of that time for which they were missing from the views.
 fn absent(count: usize, seed: u64, victims: &[usize]) -> f64 {
     let mut network = started(count, seed);
     network.run_until(secs(10), Network::is_complete).unwrap();

@@ -1,6 +1,6 @@
-//! The network of the tests: latency, loss, splits, and a clock that only it moves.
+//! A simulated network with latency, loss, partitions and a virtual clock.
 
-// A simulation needs some instant to start at; from there its own clock moves it.
+// A simulation needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods)]
 
 use std::cmp::Reverse;
@@ -12,7 +12,7 @@ use rand::RngExt as _;
 
 use super::super::*;
 
-/// A datagram under way: when it arrives, its place among those that arrive then, to whom, from which address, what.
+/// A datagram in transit: arrival time, sequence number, recipient, source address and bytes.
 type Flight = Reverse<(Instant, u64, usize, SocketAddr, Vec<u8>)>;
 
 struct Node {
@@ -25,7 +25,7 @@ struct Node {
 
 pub(super) struct Network {
     pub(super) loss: f64,
-    /// Members below this number do not reach the others.
+    /// Members below this number are partitioned from the rest.
     pub(super) split: Option<usize>,
     pub(super) dropped: BTreeMap<String, usize>,
     nodes: BTreeMap<usize, Node>,
@@ -43,12 +43,12 @@ fn address(number: usize, port: u16) -> SocketAddr {
     ))
 }
 
-/// The same host's address of the other family.
+/// The same host's IPv6 address.
 fn address_v6(number: usize, port: u16) -> SocketAddr {
     SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, number as u16 + 1], port))
 }
 
-/// Nobody has an address of another network.
+/// The member at `address`. Addresses of other networks belong to no member.
 fn number(address: SocketAddr) -> usize {
     let octets = match address.ip() {
         IpAddr::V4(ip) => ip.octets(),
@@ -84,7 +84,7 @@ impl Network {
         self.start_at(number, number, cluster, epoch);
     }
 
-    /// Starts a member that knows number 0 only by an address that is not the one it advertises.
+    /// Starts a member that knows number 0 only by an address that it does not advertise.
     pub(super) fn start_with_alias(&mut self, number: usize) {
         self.start_seeded(number, number, "lab", 1_000_000, address(0, 30_000));
     }
@@ -135,7 +135,8 @@ impl Network {
         self.flush(number);
     }
 
-    /// Starts a member on a host that lacks an address family. Its seed is number 0, at an address of a family that it has.
+    /// Starts a member on a host that lacks an address family. Its seed is number 0, at an address
+    /// that it can reach.
     pub(super) fn start_with_families(&mut self, number: usize, families: Families) {
         let seed = if families.v4 {
             address(0, 8002)
@@ -158,7 +159,7 @@ impl Network {
         self.nodes.get_mut(&number).unwrap().alive = false;
     }
 
-    /// Says goodbye, and is gone half a second later.
+    /// Announces a member's departure and stops it half a second later.
     pub(super) fn leave(&mut self, number: usize) {
         let now = self.now;
         self.member(number).leave(now);
@@ -173,7 +174,7 @@ impl Network {
         self.flush(number);
     }
 
-    /// Has a member find that it is not reached at the address that it began with.
+    /// Moves a member from its initial address to its real one.
     pub(super) fn go_to_own_address(&mut self, number: usize) {
         let now = self.now;
         self.member(number)
@@ -181,7 +182,7 @@ impl Network {
         self.flush(number);
     }
 
-    /// Lets a member tell another one something, true or not.
+    /// Sends a comparison message, which need not be true.
     pub(super) fn say(&mut self, from: usize, to: usize, said: &Comparison) {
         self.member(from).compare(address(to, 8002), said);
         self.flush(from);
@@ -210,7 +211,7 @@ impl Network {
             .collect()
     }
 
-    /// Whether all who live know exactly each other.
+    /// Whether every live member's view contains exactly the live members.
     pub(super) fn is_complete(&self) -> bool {
         let live = || self.nodes.values().filter(|node| node.alive);
         let all: BTreeMap<NodeId, Member> = live()
@@ -227,7 +228,7 @@ impl Network {
         self.run_until(time, |_| false);
     }
 
-    /// How long it took until `done`, if it did within `limit`.
+    /// Runs until `done` and returns the time taken, or `None` after `limit`.
     pub(super) fn run_until(
         &mut self,
         limit: Duration,
@@ -248,7 +249,7 @@ impl Network {
         }
     }
 
-    /// Moves on to the next thing that happens; false if that is not before `end`.
+    /// Runs the next event. Returns false if there is none before `end`.
     fn step(&mut self, end: Instant) -> bool {
         let arrival = self.flights.peek().map(|Reverse((at, ..))| *at);
         let timers = self.nodes.iter().filter(|(_, node)| node.alive);

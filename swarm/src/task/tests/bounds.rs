@@ -1,6 +1,6 @@
-//! How much is asked of whom at a time, and in which order.
+//! Limits on concurrent requests, and the order in which pieces are requested.
 
-// A simulation needs some instant to start at; from there its own clock moves it.
+// A simulation needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods)]
 
 use super::net::Net;
@@ -13,7 +13,7 @@ fn node(byte: u8) -> NodeId {
     NodeId::from_bytes([byte; 16])
 }
 
-/// A downloader of 100 pieces that holds the first ten, and whose client waits for the eleventh.
+/// A downloader that holds the first ten of 100 pieces, with a client waiting for the eleventh.
 fn reading(seed: u64, now: Instant) -> Task {
     let geometry = Geometry::new(100 << 18, PieceSize::new(1 << 18).unwrap()).unwrap();
     let mut have = Bitmap::new(100);
@@ -35,12 +35,12 @@ fn holding(pieces: impl IntoIterator<Item = u32>) -> Bitmap {
     has
 }
 
-/// What is taken if `peer` offers as many turns as it is asked for.
+/// Returns the pieces taken if `peer` grants every turn.
 fn taken(task: &mut Task, peer: NodeId, now: Instant) -> Vec<u32> {
     taken_of_named(task, peer, None, now)
 }
 
-/// The same if it names a piece on each.
+/// Like `taken`, with a suggested piece on each turn.
 fn taken_of_named(
     task: &mut Task,
     peer: NodeId,
@@ -59,7 +59,7 @@ fn taken_of_named(
     taken
 }
 
-/// Row 25: the pieces that the fewest neighbours hold come first, whichever they are.
+/// Row 25: the pieces that the fewest neighbours hold come first.
 #[test]
 fn the_rarest_piece_is_taken_first() {
     let start = Instant::now();
@@ -67,7 +67,8 @@ fn the_rarest_piece_is_taken_first() {
     const SEEDS: u64 = 400;
     for seed in 0..SEEDS {
         let mut task = reading(seed, start);
-        // Three hold all but every fifth piece, and offer no turn: they only make pieces common.
+        // Three peers hold all but every fifth piece. They offer no turns and only make pieces
+        // common.
         for other in 2..5 {
             task.handle_neighbour_up(
                 node(other),
@@ -83,7 +84,8 @@ fn the_rarest_piece_is_taken_first() {
             chosen[piece as usize] += 1;
         }
     }
-    // All of the eighteen rare ones alike, within four standard deviations: neighbours that all chose the same would be no swarm.
+    // All eighteen rare pieces are equally likely, within four standard deviations. Neighbours that
+    // all chose alike would have nothing to exchange.
     let rare: Vec<u32> = (10..100).step_by(5).collect();
     let expected = f64::from(SEEDS as u32 * PIPELINE as u32) / rare.len() as f64;
     for piece in rare {
@@ -95,7 +97,7 @@ fn the_rarest_piece_is_taken_first() {
     }
 }
 
-/// A neighbour that names what it alone has decides between pieces that are as rare, and nothing else.
+/// A suggestion only breaks ties between equally rare pieces.
 #[test]
 fn of_pieces_that_are_as_rare_the_named_one_is_taken() {
     let start = Instant::now();
@@ -109,7 +111,7 @@ fn of_pieces_that_are_as_rare_the_named_one_is_taken() {
         let mut task = reading(seed, start);
         task.handle_neighbour_up(node(2), holding([20]), start);
         task.handle_neighbour_up(node(1), holding(10..100), start);
-        // One that is not as rare, one that it does not offer, one that there is not.
+        // A more common piece, one that the peer does not offer, and one that does not exist.
         for piece in [20, 3, u32::MAX] {
             assert!(
                 !named(&mut task, piece).contains(&piece),
@@ -119,7 +121,7 @@ fn of_pieces_that_are_as_rare_the_named_one_is_taken() {
     }
 }
 
-/// Row 25, the other half: what the client has waited for goes before what is rare.
+/// Row 25, second half: a piece that the client has waited for comes before rare ones.
 #[test]
 fn what_a_reader_has_waited_for_comes_first() {
     let start = Instant::now();
@@ -134,12 +136,12 @@ fn what_a_reader_has_waited_for_comes_first() {
     }
 }
 
-/// Rows 30 and 31, in whole pulls: at every moment.
+/// Rows 30 and 31, checked at every step of whole pulls.
 #[test]
 fn no_peer_is_asked_for_more_than_its_share_and_none_uploads_more() {
     for (count, seed) in [(2, 1), (5, 2), (16, 3), (40, 4)] {
         let mut net = Net::new(count, 200, seed);
-        // Where answers take long beside pieces there are more.
+        // Keep latency low, since high latency adds slots.
         net.wire = Duration::from_micros(100);
         let (mut peer_most, mut all_most, mut uploads_most) = (0, 0, 0);
         while net.nodes.iter().any(|node| node.done_at.is_none()) {
@@ -167,7 +169,8 @@ fn no_peer_is_asked_for_more_than_its_share_and_none_uploads_more() {
     }
 }
 
-/// A blob that nobody reads yet takes two pieces at a time from all its neighbours together, and its share when it is read.
+/// A prefetch takes two pieces at a time from all neighbours together, and its full share once it
+/// is read.
 #[test]
 fn what_is_fetched_ahead_takes_little() {
     let start = Instant::now();
@@ -177,7 +180,7 @@ fn what_is_fetched_ahead_takes_little() {
     for peer in 1..=8 {
         task.handle_neighbour_up(node(peer), holding(10..100), start);
     }
-    // One turn of each, and as many as are asked for after that.
+    // One turn from each peer, plus any that are requested afterwards.
     let all = |task: &mut Task| -> usize {
         let first = (1..=8)
             .filter_map(|peer| task.handle_turn(node(peer), None, true, start))
@@ -187,7 +190,7 @@ fn what_is_fetched_ahead_takes_little() {
                 .map(|peer| taken(task, node(peer), start).len())
                 .sum::<usize>()
     };
-    // Everybody is asked, and the first two turns are used.
+    // Every peer is asked, and the first two turns are used.
     let asked: Vec<Action> = std::iter::from_fn(|| task.poll_action()).collect();
     assert_eq!(
         asked
@@ -209,8 +212,8 @@ fn what_is_fetched_ahead_takes_little() {
     assert_eq!(all(&mut task), 8, "every turn is used");
 }
 
-/// With no room nobody is asked. A place has two asked, who has what a reader waits for among them, and another for each that has no
-/// turn to give.
+/// Without a free slot, no peer is asked. A free slot triggers two requests, including one to a
+/// peer with the reader's piece. Each refusal triggers another.
 #[test]
 fn a_place_is_worth_two_questions() {
     let start = Instant::now();
@@ -243,8 +246,8 @@ fn a_place_is_worth_two_questions() {
         task.handle_turn_failed(peer, None, now);
         ever.extend(asked(&mut task));
     }
-    assert_eq!(ever.len(), 4, "who was busy is left alone");
-    // They are silent, and so are those who are asked instead.
+    assert_eq!(ever.len(), 4, "busy peers are backed off");
+    // These peers stay silent, and so do their replacements.
     while ever.len() < 8 && now < start + Duration::from_secs(4) {
         now += times::PULSE / 2;
         task.handle_timeout(now);
@@ -254,7 +257,7 @@ fn a_place_is_worth_two_questions() {
     assert!(now < start + Duration::from_secs(3), "{:?}", now - start);
 }
 
-/// A peer that offers what a reader needs and does not give it keeps this node from nothing else.
+/// A peer that offers a reader's piece but withholds it does not block other work.
 #[test]
 fn who_waits_for_one_peer_asks_for_what_the_registry_has() {
     let start = Instant::now();
@@ -303,7 +306,7 @@ fn who_waits_for_one_peer_asks_for_what_the_registry_has() {
     assert!(lent >= 10, "{lent}");
 }
 
-/// Row 30: whatever comes in whatever order.
+/// Row 30, for any sequence of events.
 #[test]
 fn uploads_stay_within_their_caps() {
     let mut rng = StdRng::seed_from_u64(5);
@@ -311,7 +314,7 @@ fn uploads_stay_within_their_caps() {
     let mut states = BTreeMap::<Ticket, &str>::new();
     let (mut most, mut busy) = (0, 0);
     for _ in 0..20_000 {
-        // Those who wait are many, and few of them are soon offered anything.
+        // Most requests are queued, so prefer the few that have a turn.
         let moving = states
             .iter()
             .filter(|(_, state)| **state != "waiting")

@@ -1,12 +1,15 @@
-//! A registry that wants to be left alone (429 with `Retry-After`): one fetcher hears it, and everybody holds back.
+//! A registry asks for a backoff (429 with `Retry-After`). One fetcher sees the response, and all
+//! members wait.
 
 use super::net::{Bad, Net};
 use super::*;
 
-/// What is under way when the registry says so: each fetcher may have asked, and its answer and the news of it take a moment.
+/// Allowance for requests in flight. Every fetcher may have sent one, and the response and its
+/// report take a moment.
 const UNDER_WAY: Duration = Duration::from_millis(20);
 
-/// The pull goes on so soon after the pause: members ask their home again every two seconds.
+/// The pull resumes within this time after the pause, since members poll their home every two
+/// seconds.
 const GOES_ON: Duration = Duration::from_secs(5);
 
 fn busy(count: usize, seed: u64, rest: Duration) -> Net {
@@ -57,7 +60,7 @@ fn a_longer_rest_is_asked_about_once_more() {
     for seed in 0..20 {
         let rest = times::STALE * 3;
         let net = busy(16, seed, rest);
-        // After one member's word has lapsed the next fetchers find out for themselves, which makes them two.
+        // After the single report expires, the next fetchers see the response and add a second one.
         let late = net
             .asked_in_rest
             .iter()
@@ -72,7 +75,8 @@ fn a_longer_rest_is_asked_about_once_more() {
     }
 }
 
-/// Row 132: of twenty members four are of no use: two send wrong bytes, one takes requests and says nothing, one dies.
+/// Row 132: four of twenty members are faulty. Two send wrong bytes, one never answers requests,
+/// and one dies.
 #[test]
 fn everybody_else_finishes_where_every_fifth_is_bad() {
     let (mut copies, mut stalls) = (Vec::new(), Vec::new());
@@ -105,7 +109,8 @@ fn everybody_else_finishes_where_every_fifth_is_bad() {
         half <= 1.05 && most <= 1.5,
         "copies p50 {half:.3} max {most:.3}"
     );
-    // Who is alive and gives nothing of what he alone has is given up after that; he costs one such wait, not one for each piece.
+    // A live member that withholds its pieces is dropped after this time. That costs one wait in
+    // total, not one per piece.
     assert!(
         stall <= Tuning::DEFAULT.withheld + Duration::from_secs(1),
         "stalls p99 {stall:?}"

@@ -1,6 +1,6 @@
-//! One downloader, fed by hand: what it does when homes, neighbours and registries misbehave.
+//! A single downloader, driven by hand, with misbehaving homes, neighbours and registries.
 
-// A test needs some instant to start at; from there its own clock moves it.
+// A test needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods)]
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -27,7 +27,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// 64 pieces of 1 MiB, a reader at the first.
+    /// A task of 64 pieces of 1 MiB, with a reader at the first.
     fn new(homes: &[u8]) -> Self {
         let now = Instant::now();
         let geometry = Geometry::new(64 << 20, PieceSize::new(1 << 20).unwrap()).unwrap();
@@ -38,7 +38,7 @@ impl Rig {
         Self { task, now }
     }
 
-    /// Its first run, of four pieces, has brought one when the home that lent it is left.
+    /// A task that has fetched one piece of a four-piece run when it leaves the run's home.
     fn fetching_while_home_is_left() -> Self {
         let mut rig = Self::new(&[HOME, SPARE, 1]);
         rig.registered(HOME);
@@ -53,7 +53,7 @@ impl Rig {
         self.answered(home, Vec::new());
     }
 
-    /// The home has taken a run over.
+    /// The home adopts a run.
     fn adopted(&mut self, home: u8, id: u64, pieces: PieceRange) {
         self.answered(
             home,
@@ -111,7 +111,7 @@ impl Rig {
             .handle_reported(node(home), Some(LeaseId(lease)), response, self.now);
     }
 
-    /// The client reads what is there and waits for the next piece.
+    /// The client reads the available pieces and waits for the next.
     fn read(&mut self) {
         let next = self.task.have().prefix().min(63);
         self.task
@@ -211,7 +211,8 @@ fn a_node_that_knows_nobody_soon_fetches_what_its_reader_needs() {
     assert_eq!(rig.count(can_fetch), 1);
 }
 
-/// A report of before the home was left is answered after it is back: its lease is over, and the run has another.
+/// A report from before a failover is answered after the return. Its lease is over, but the run has
+/// a new one.
 #[test]
 fn what_is_said_of_a_former_lease_does_not_end_the_run() {
     let mut rig = Rig::fetching_while_home_is_left();
@@ -229,11 +230,16 @@ fn a_lease_for_a_run_that_has_ended_meanwhile_is_given_back() {
     rig.task
         .handle_origin_failed(RunId(1), OriginFailure::Transient, rig.now);
     rig.adopted(HOME, 2, run_of(1, 3));
-    let returned = |action: &Action| matches!(action, Action::Report { request, .. } if request.release && request.lease == Some(LeaseId(2)));
+    let returned = |action: &Action| {
+        matches!(
+            action,
+            Action::Report { request, .. } if request.release && request.lease == Some(LeaseId(2))
+        )
+    };
     assert_eq!(rig.count(returned), 1);
 }
 
-/// The shell asks when to wake up after everything that happens, and signs of life happen all the time.
+/// The caller polls the timeout after every event, and signs of life arrive constantly.
 #[test]
 fn a_lease_is_renewed_whatever_else_happens() {
     let mut rig = Rig::new(&[HOME, 1]);
@@ -242,7 +248,7 @@ fn a_lease_is_renewed_whatever_else_happens() {
     let (mut renewals, mut signs) = (Vec::new(), 0);
     for turn in 1..=50 {
         let pulse = rig.now + Duration::from_millis(100);
-        // Bytes of the first piece come for two seconds, and then none.
+        // Bytes of the first piece arrive for two seconds and then stop.
         if turn <= 20 {
             rig.task.handle_origin_progress(RunId(1), rig.now);
         }
@@ -351,7 +357,7 @@ fn fetching_without_a_lease_ends_when_a_home_answers_although_a_reader_follows()
         if let Some(rest) = begun.iter().find(|(_, pieces)| pieces.end() == 64) {
             break *rest;
         }
-        // While the homes are merely late it is a piece at a time.
+        // While the homes are only late, pieces are fetched one at a time.
         for (run, pieces) in begun {
             rig.task.handle_origin_piece(run, pieces.first, rig.now);
             rig.read();
@@ -396,7 +402,7 @@ fn a_peer_that_is_gone_is_not_connected_to_again_and_again() {
         0,
         "it could not be reached a moment ago"
     );
-    // Another has no session for us, though it serves.
+    // Another peer ends its session, whether or not it still serves.
     for serving in [false, true] {
         let peer = if serving { 3 } else { 4 };
         rig.named(HOME, peer, run_of(0, 1));
@@ -424,10 +430,16 @@ fn a_piece_that_a_home_names_is_asked_for_though_the_neighbour_has_not_offered_i
         rig.task.handle_turn(node(2), None, true, rig.now),
         Some(PieceIndex(0))
     );
-    // It does not have it after all: the home is told, so that it names somebody else or the registry.
+    // The peer lacks the piece after all. The home is notified, so that it picks another source or
+    // grants a lease.
     rig.task
         .handle_piece_failed(node(2), PieceIndex(0), Some(ErrorKind::NotFound), rig.now);
-    let blames = |action: &Action| matches!(action, Action::Blame { request, .. } if request.peer == node(2));
+    let blames = |action: &Action| {
+        matches!(
+            action,
+            Action::Blame { request, .. } if request.peer == node(2)
+        )
+    };
     assert_eq!(rig.count(blames), 1);
 }
 
@@ -451,19 +463,19 @@ fn who_sent_a_wrong_piece_is_not_asked_sooner_because_it_was_busy_as_well() {
         .handle_piece_failed(node(2), taken[0], Some(ErrorKind::Mismatch), rig.now);
     rig.task
         .handle_piece_failed(node(2), taken[1], None, rig.now);
-    // It offers everything once more.
+    // The peer offers everything again.
     rig.task.handle_have(node(2), &[run_of(0, 64)], rig.now);
     rig.pass(Duration::from_secs(20));
     assert_eq!(rig.count(asked), 0);
 }
 
-/// Of two who offer what a reader has waited for, one has it since a moment ago, because it was lent what the other withholds.
+/// Two peers offer a reader's piece. One has only just fetched it, because the other withholds it.
 #[test]
 fn who_has_a_piece_since_a_moment_ago_does_not_withhold_it() {
     for turn in [false, true] {
         let mut rig = Rig::new(&[HOME, 1]);
         rig.registered(HOME);
-        // Twice the usual time, since no piece has come yet by which to judge.
+        // The timeout is doubled while no transfer time is known.
         let end = rig.now + Tuning::DEFAULT.withheld * 2;
         rig.task
             .handle_neighbour_up(node(2), Bitmap::full(64), rig.now);
@@ -521,7 +533,7 @@ fn a_second_session_does_not_take_back_what_the_first_has_told() {
     rig.task
         .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
     rig.task.handle_have(node(2), &[run_of(5, 1)], rig.now);
-    // Both have begun one at the same time; what this offer holds was written down before the news above.
+    // Both sides opened a session simultaneously. This offer predates the update above.
     rig.task
         .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
     assert!(rig.task.neighbours[&node(2)].has(PieceIndex(5)));
@@ -569,7 +581,7 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
             .first()
             .filter(|first| pieces.contains(first.first))
         {
-            // The response breaks off once, where no reader waits for what is missing.
+            // The response aborts once, while no reader is waiting for a missing piece.
             Some(_) if turn == 20 => {
                 rig.task.handle_reader(ReaderId(1), PieceIndex(0), rig.now);
                 rig.task
@@ -587,7 +599,8 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
     );
 }
 
-/// Everybody's reader waits for the same piece. If all took it from the same holder, what only that one has would not spread.
+/// All readers wait for the same piece. If all took it from one holder, that holder's unique pieces
+/// would not spread.
 #[test]
 fn what_only_its_holder_has_goes_before_what_a_reader_waits_for() {
     let rig = |awaited: u32| {
@@ -629,7 +642,7 @@ fn what_only_its_holder_has_goes_before_what_a_reader_waits_for() {
     );
 }
 
-/// A reader of two bytes, as lazy snapshotters have many.
+/// A two-byte read, which is common with lazy snapshotters.
 #[test]
 fn of_a_blob_that_is_read_in_parts_only_those_are_fetched() {
     let part = |pieces: &[u32]| {
@@ -659,7 +672,7 @@ fn of_a_blob_that_is_read_in_parts_only_those_are_fetched() {
         (request.urgent, request.can_fetch),
         (Some(PieceIndex(7)), true)
     );
-    // A home of an earlier version lends more than that.
+    // An older home leases more than requested.
     rig.lease(HOME, 1, run_of(6, 20));
     let actions = rig.actions();
     assert_eq!(fetches(&actions), [(RunId(1), run_of(7, 1))]);
@@ -669,7 +682,7 @@ fn of_a_blob_that_is_read_in_parts_only_those_are_fetched() {
     rig.pass(Duration::from_secs(3));
     assert!(rig.task.is_satisfied() && fetches(&rig.actions()).is_empty());
 
-    // What nobody reads any more is given up, but for what is on its way.
+    // Pieces without a reader are abandoned, except those in flight.
     rig.task
         .handle_parts(part(&[20, 21, 22, 23, 24, 25]), rig.now);
     rig.lease(HOME, 2, run_of(20, 6));
@@ -685,7 +698,7 @@ fn of_a_blob_that_is_read_in_parts_only_those_are_fetched() {
         "{actions:?}"
     );
 
-    // Somebody reads the whole.
+    // A client reads the whole blob.
     rig.task.handle_parts(None, rig.now);
     rig.pass(Duration::from_secs(1));
     assert!(!rig.task.is_satisfied());

@@ -1,10 +1,10 @@
-//! What it costs a pull that its home stood still, or that gossip is wrong about it.
+//! Measures the cost to a pull when its home stalls or is falsely reported dead.
 
 use super::net::{Event, Net};
 use super::*;
 
-/// Plays a pull of ten nodes, in which something happens to their home. Gives the copies that left the registry and the longest wait of
-/// a client of another node, each the worst of some seeds.
+/// Runs a ten-node pull and disturbs its home. Returns the copies fetched from the registry and the
+/// longest stall on another node, each the worst over several seeds.
 fn worst(scene: &str, pieces: u32, disturb: impl Fn(&mut Net, usize)) -> (f64, Duration) {
     let (mut copies, mut stall) = (0.0_f64, Duration::ZERO);
     for seed in 0..8 {
@@ -25,7 +25,7 @@ fn worst(scene: &str, pieces: u32, disturb: impl Fn(&mut Net, usize)) -> (f64, D
     (copies, stall)
 }
 
-/// Members come back to it with what they fetch, and it lends nothing of that before.
+/// Members return with their runs, and the home does not lease those pieces in the meantime.
 #[test]
 fn a_home_that_stood_still_holds_nobody_up_when_it_is_back() {
     for ms in [2100, 3000] {
@@ -40,7 +40,7 @@ fn a_home_that_stood_still_holds_nobody_up_when_it_is_back() {
     }
 }
 
-/// One who is said to be dead is back under a new epoch a moment later.
+/// A member that is reported dead returns under a new epoch a moment later.
 #[test]
 fn a_home_that_is_said_to_be_dead_costs_no_more_than_a_moment() {
     let (copies, stall) = worst("home said to be dead", 1000, |net, home| {

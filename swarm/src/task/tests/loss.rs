@@ -1,28 +1,28 @@
-//! Ten nodes pull one blob of 64 MiB, and in the middle of it something dies, freezes, parts or restarts. The laboratory plays
-//! the same scenes with real agents.
+//! Ten nodes pull a 64 MiB blob while nodes die, freeze, get partitioned or restart. The lab runs
+//! the same scenarios with real agents.
 
 use super::net::{Event, Net};
 use super::*;
 
-/// Each scene is played with so many seeds, unless the environment says otherwise.
+/// Seeds per scenario, unless the environment overrides it.
 const SEEDS: u64 = 500;
 const SEEDS_VARIABLE: &str = "DARTER_SEEDS";
 
 const NODES: usize = 10;
 const PIECES: u32 = 256;
 
-/// What the registry may send when some die or freeze: 99 seeds of a hundred cost a tenth more than one copy at most. What is
-/// lost with two fetchers that die at the same moment is what they alone had: eight pieces each, and what the one has passed
-/// on to the other.
+/// Limits on copies from the registry when nodes die or freeze: at most 1.1 for 99 % of the seeds.
+/// Two fetchers that die together lose the pieces that only they had: eight each, plus any that one
+/// passed to the other.
 const KILLED: [f64; 3] = [1.03, 1.10, 1.20];
 
 const ONE_SECOND: Duration = Duration::from_secs(1);
 
-/// What all seeds of a scene have shown.
+/// The results of one scenario over all seeds.
 struct Shown {
-    /// Pieces that left the registry over those that the blob has, of each seed, in order.
+    /// Copies fetched from the registry per seed, sorted.
     copies: Vec<f64>,
-    /// The longest wait of each client whose node was not disturbed itself, in order.
+    /// The longest stall of each client on an undisturbed node, sorted.
     stalls: Vec<Duration>,
 }
 
@@ -35,8 +35,7 @@ impl Shown {
         self.copies[(self.copies.len() * percent).div_ceil(100) - 1]
     }
 
-    /// Judges the copies that half of the seeds, 99 in a hundred and all of them cost, and the stalls of 99 in a hundred
-    /// clients.
+    /// Checks the copies at p50, p99 and the maximum, and the stalls at p99.
     fn check(&self, scene: &str, [half, most, all]: [f64; 3], stall_max: Duration) {
         let copies = [50, 99, 100].map(|percent| self.copies(percent));
         let figures = format!(
@@ -57,8 +56,8 @@ impl Shown {
     }
 }
 
-/// Plays a scene with every seed. It gets the swarm in the middle of its pull, disturbs it, and returns the nodes whose own
-/// clients do not count.
+/// Runs a scenario with every seed. `disturb` gets the swarm in mid-pull and returns the nodes
+/// whose clients are not counted.
 #[allow(
     clippy::disallowed_methods,
     reason = "the core reads no environment; its tests may be asked for more seeds"
@@ -92,7 +91,7 @@ fn play(disturb: impl Fn(&mut Net) -> Vec<usize>) -> Shown {
     shown
 }
 
-/// The first so many in rank.
+/// The `count` highest-ranked nodes.
 fn homes(net: &Net, count: usize) -> Vec<usize> {
     net.homes(0)
         .into_iter()
@@ -170,7 +169,7 @@ fn all_restart_one_after_the_other() {
                 Event::Restart,
             );
         }
-        // Whatever was begun is begun anew by a node of another name.
+        // Every pull is restarted by a node with a new id.
         (0..2 * NODES).collect()
     };
     let mut shown = play(scene);

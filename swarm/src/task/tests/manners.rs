@@ -1,9 +1,10 @@
-//! Registries that are unlike others: caches that do not have the blob yet, and those that let nobody in any more.
+//! Unusual registries: caches that do not have the blob yet, and registries whose credentials
+//! expire.
 
 use super::net::{Event, Net, WARNING};
 use super::*;
 
-/// A cold cache starts a transfer for each request, whatever range that names.
+/// A cold cache starts a full transfer for every request, whatever its range.
 #[test]
 fn a_registry_that_gives_only_the_whole_gives_it_once() {
     for seed in 0..40 {
@@ -41,7 +42,7 @@ fn another_reads_the_whole_when_its_reader_dies() {
     }
 }
 
-/// Nexus says nothing before it has the whole layer.
+/// Nexus does not respond until it has the whole layer.
 #[test]
 fn a_registry_that_works_on_its_answer_is_asked_once() {
     for seed in 0..20 {
@@ -68,7 +69,8 @@ fn a_registry_that_works_on_its_answer_is_asked_once() {
     }
 }
 
-/// In a rollout all tokens are of the same minute. What was asked for with them comes to its end, as it would directly.
+/// In a rollout, all tokens expire in the same minute. Requests made with them still complete, as
+/// they would without the swarm.
 #[test]
 fn a_pull_outlives_the_credentials_of_all() {
     for seed in 0..40 {

@@ -1,7 +1,8 @@
-//! A toy network under a virtual clock: fixed delays, few uploads at a time per node, a registry that counts; nodes that die,
-//! freeze, part and come back. What is decided is decided by the real homes, downloaders and upload queues.
+//! A toy network with a virtual clock, fixed delays, few concurrent uploads per node and a registry
+//! that counts. Nodes can die, freeze, be partitioned and return. The real homes, downloaders and
+//! upload queues make all decisions.
 
-// A simulation needs some instant to start at; from there its own clock moves it.
+// A simulation needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods)]
 
 mod node;
@@ -12,23 +13,23 @@ use crate::rendezvous;
 use crate::upload::Ticket;
 use darter_tracker::{Digest, PieceSize, Role};
 
-/// One way, unless a test says otherwise.
+/// The default one-way latency.
 const WIRE: Duration = Duration::from_millis(1);
-/// A piece from a peer.
+/// Transfer time of a piece from a peer.
 const TRANSFER: Duration = Duration::from_millis(4);
-/// A piece from the registry.
+/// Transfer time of a piece from the registry.
 pub(super) const ORIGIN: Duration = Duration::from_millis(3);
-/// How long before their end credentials are known to end soon.
+/// How far in advance the expiry of credentials is known.
 pub(super) const WARNING: Duration = Duration::from_millis(300);
-/// A call to a member from which nothing comes fails after this.
+/// Timeout of a call to a silent member.
 const CALL_FAILS: Duration = Duration::from_secs(2);
-/// A handshake that nobody answers.
+/// Timeout of an unanswered handshake.
 const CONNECT_FAILS: Duration = Duration::from_secs(3);
-/// A connection on which nothing comes ends.
+/// Idle timeout of a connection.
 const IDLE: Duration = Duration::from_secs(5);
-/// When gossip has found out that a member is dead, at the earliest and the latest.
+/// Milliseconds until gossip detects a death.
 const DETECTED: std::ops::Range<u64> = 6000..8000;
-/// When gossip has told of one that came or left.
+/// Milliseconds until gossip reports a join or departure.
 const TOLD: std::ops::Range<u64> = 50..500;
 
 #[derive(Debug)]
@@ -42,9 +43,9 @@ pub(super) enum Event {
     Have(usize, Vec<PieceRange>),
     OriginPiece(RunId, PieceIndex),
     Lapse(Ticket),
-    /// A piece has come from this node.
+    /// A piece has arrived from this node.
     Came(usize, PieceIndex),
-    /// A piece has left.
+    /// An upload has completed.
     Left(Ticket),
     Gone(usize),
     Come(usize),
@@ -57,43 +58,43 @@ pub(super) enum Event {
     OriginWorks(RunId),
 }
 
-/// How a member is of no use to others.
+/// The ways in which a member misbehaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bad {
-    /// It sends other bytes than were asked for.
+    /// It sends wrong bytes.
     Lies,
-    /// It takes requests and does not answer them.
+    /// It accepts requests but never answers them.
     Idles,
 }
 
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) core: Core,
-    /// What it held when it was restarted.
+    /// The pieces kept across a restart.
     kept: Bitmap,
     pub(super) bad: Option<Bad>,
     runs: BTreeMap<RunId, (PieceRange, Instant)>,
-    /// Members as its gossip knows them.
+    /// Its gossip view of the members.
     view: BTreeSet<usize>,
-    /// The piece that its client waits for.
+    /// The piece that its client is waiting for.
     reader: Option<u32>,
     read_at: Instant,
-    /// The longest that its client has waited for a piece.
+    /// Its client's longest wait for a piece.
     pub(super) stall: Duration,
-    /// When the last alarm rings.
+    /// The latest scheduled wake-up.
     wake: Instant,
     pub(super) alive: bool,
-    /// Whether it is a member that takes no part in the pull.
+    /// Whether the member stays out of the pull.
     pub(super) absent: bool,
-    /// Of a frozen node: what has come for it meanwhile.
+    /// Events queued while the node is frozen.
     frozen: Option<Vec<Event>>,
     pub(super) done_at: Option<Duration>,
-    /// Pieces that it has given, or began to.
+    /// The number of uploads started.
     pub(super) gave: u32,
 }
 
 pub(super) struct Net {
-    /// How long a message takes.
+    /// The one-way latency.
     pub(super) wire: Duration,
     pub(super) nodes: Vec<Node>,
     events: BTreeMap<(Instant, u64), (usize, Event)>,
@@ -102,37 +103,37 @@ pub(super) struct Net {
     pub(super) now: Instant,
     pub(super) id: TaskId,
     pub(super) geometry: Geometry,
-    /// How often each piece left the registry.
+    /// How often each piece was fetched from the registry.
     pub(super) registry: Vec<u32>,
     pub(super) requests: u32,
     pub(super) fallbacks: u32,
     pub(super) registry_refuses: BTreeSet<usize>,
-    /// For how long the registry wants to be left alone when it is asked next.
+    /// The backoff that the registry asks for on the next request.
     pub(super) rest: Option<Duration>,
     pub(super) rest_until: Option<Instant>,
-    /// When the registry was asked although it wanted to be left alone, since it said so.
+    /// The remaining backoff at each request that violated it.
     pub(super) asked_in_rest: Vec<Duration>,
-    /// The registry takes no notice of ranges; how often it was asked for one in vain.
+    /// Whether the registry ignores ranges. `vain` counts the failed range requests.
     pub(super) whole_only: bool,
     pub(super) vain: u32,
-    /// How long the registry takes until it begins to answer the first request, and until when that is.
+    /// The registry's delay before its first response. `works_until` is when that ends.
     pub(super) works: Duration,
     pub(super) works_until: Option<Instant>,
-    /// How often it was asked until then.
+    /// The number of requests during that delay.
     pub(super) asked_at_work: u32,
-    /// When everybody's credentials end, which all see coming for [`WARNING`].
+    /// When all credentials expire. Members know this [`WARNING`] in advance.
     pub(super) refuses_from: Option<Instant>,
-    /// Half of what neighbours tell each other never arrives.
+    /// Whether half of the piece announcements are lost.
     pub(super) loses_news: bool,
     /// Members that homes believe to hold everything.
     pub(super) believed: BTreeSet<usize>,
-    /// Nodes below this number hear nothing of the others.
+    /// Nodes below this number are partitioned from the rest.
     parted: Option<usize>,
     tuning: Tuning,
     pub(super) rng: StdRng,
 }
 
-/// The numbers that agents have, without the rules that the environment names.
+/// The default tuning, without the rules that the environment lists.
 #[allow(
     clippy::disallowed_methods,
     reason = "the core reads no environment; its tests may be asked what a rule is worth"
@@ -191,7 +192,7 @@ impl Net {
         net
     }
 
-    /// A new member that nobody knows yet.
+    /// Adds a member that no other knows yet.
     pub(super) fn join(&mut self) -> usize {
         let number = self.nodes.len();
         let id = NodeId::from_bytes(self.rng.random());
@@ -218,7 +219,7 @@ impl Net {
         number
     }
 
-    /// Lets a member have the blob from before, and take no part in the pull.
+    /// Gives a member the whole blob and keeps it out of the pull.
     pub(super) fn hold(&mut self, node: usize) {
         let have = Bitmap::full(self.geometry.pieces());
         let holder = &mut self.nodes[node];
@@ -236,7 +237,7 @@ impl Net {
         self.nodes.iter().position(|node| node.id == id).unwrap()
     }
 
-    /// The members in rank, as a node knows them.
+    /// The members in rank order, as seen by `node`.
     fn ranked(&self, node: usize) -> Vec<NodeId> {
         rendezvous::order(
             &self.id,
@@ -247,12 +248,12 @@ impl Net {
         )
     }
 
-    /// The members that a node asks.
+    /// The homes that `node` uses.
     pub(super) fn homes(&self, node: usize) -> Vec<NodeId> {
         rendezvous::homes(self.nodes[node].id, self.ranked(node))
     }
 
-    /// What a node has, if it takes part.
+    /// A node's task, if it takes part in the pull.
     pub(super) fn task(&self, node: usize) -> Option<&Task> {
         self.nodes[node].core.task(&self.id)
     }
@@ -264,7 +265,7 @@ impl Net {
         self.nodes[from].alive && self.nodes[to].alive && !apart
     }
 
-    /// Runs until every client whose node lives has everything; panics after a minute of virtual time.
+    /// Runs until every live node's client is done. Panics after a minute of virtual time.
     pub(super) fn run(&mut self) {
         while self
             .nodes
@@ -275,7 +276,7 @@ impl Net {
         }
     }
 
-    /// Runs until some node holds that many pieces, and returns it.
+    /// Runs until some node holds `pieces` pieces, and returns that node.
     pub(super) fn run_until(&mut self, pieces: u32) -> usize {
         loop {
             let held = |node: &usize| self.task(*node).map_or(0, |task| task.have().count());
@@ -349,7 +350,7 @@ impl Net {
         }
     }
 
-    /// As at an upgrade: it leaves, and is back under another identity with what it held.
+    /// Simulates an upgrade: the node leaves and returns with a new identity and the same pieces.
     fn restart(&mut self, node: usize) {
         self.kill(node, TOLD);
         let kept = self.task(node).map(|task| task.have().clone());
@@ -358,11 +359,11 @@ impl Net {
             self.nodes[new].kept = kept;
         }
         self.know(new);
-        // It is ready, and has a client, once it knows the others and they know it.
+        // The node becomes ready, and gets a client, once the views have converged.
         self.push(Duration::from_secs(1), new, Event::Start);
     }
 
-    /// A new member knows everybody at once, and they hear of it by and by.
+    /// Gives a new member a full view at once. The others learn of it gradually.
     pub(super) fn know(&mut self, new: usize) {
         for other in 0..self.nodes.len() {
             if self.nodes[other].alive {

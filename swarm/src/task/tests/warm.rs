@@ -1,8 +1,9 @@
-//! Some members have the blob from before, and the others pull it.
+//! Some members already have the blob, and the others pull it.
 
 use super::*;
 
-/// Pulls with this number of holders; returns how many copies each gave, and when the last was done.
+/// Runs a pull with `holders` holders. Returns the copies that each served, and when the last node
+/// finished.
 fn pull(nodes: usize, holders: usize, seed: u64) -> (Vec<f64>, Duration) {
     const PIECES: u32 = 400;
     let mut net = Net::new(nodes, PIECES, seed);

@@ -1,4 +1,4 @@
-// A simulation needs some instant to start at; from there its own clock moves it.
+// A simulation needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods)]
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -25,7 +25,7 @@ fn geometry() -> Geometry {
     Geometry::new(64 << 20, PieceSize::new(256 << 10).unwrap()).unwrap()
 }
 
-/// Two homes, the first before the second in rank.
+/// Two homes, in rank order.
 fn homes() -> [Home; 2] {
     let (one, other) = (node(250), node(251));
     let ranked = if rendezvous::before(&task(), one, other) {
@@ -83,7 +83,7 @@ fn report(
     home.report_piece(node(byte), &request, now).unwrap().lease
 }
 
-/// Lets `from` tell `to` what it has to tell, and hear the answer.
+/// Sends `from`'s news to `to` and delivers the response.
 fn exchange([from, to]: [&mut Home; 2], now: Instant) {
     for (whom, news) in from.poll_news(now, |_| vec![to.me()]) {
         assert_eq!(whom, to.me());
@@ -233,7 +233,7 @@ fn those_in_rank_are_told_at_once_and_ever_more_rarely() {
     let mut told = 0;
     for step in 1..400u32 {
         let now = start + Duration::from_millis(10) * step;
-        // Somebody says something, so the task is not forgotten.
+        // Keep the task active.
         pull(&mut home, 1, now);
         told += home.poll_news(now, rank).len();
     }
@@ -342,11 +342,12 @@ fn homes_that_cannot_tell_each_other_hear_of_each_other_from_a_third() {
         .unwrap();
     assert!(
         again.others.is_empty(),
-        "what a third has told is not passed on: {again:?}"
+        "indirect claims are not forwarded: {again:?}"
     );
 }
 
-/// A member that takes one home for silent brings its run to the next, and the first still counts on him.
+/// A member that considers one home silent takes its run to the next, while the first still relies
+/// on it.
 #[test]
 fn what_a_member_has_brought_along_is_not_taken_from_him_for_the_sake_of_the_home_that_he_left() {
     let ([mut first, mut second], now) = (homes(), Instant::now());
@@ -367,7 +368,7 @@ fn what_a_member_has_brought_along_is_not_taken_from_him_for_the_sake_of_the_hom
         report(&mut second, 1, adopted[0], piece(0), now),
         LeaseState::Held
     );
-    // The first has heard that somebody has all of it.
+    // The first home now reports the whole run as held.
     let mut have = Bitmap::new(geometry().pieces());
     lease
         .pieces

@@ -1,4 +1,4 @@
-//! What happens to the nodes of the toy network, and what they want to have done.
+//! Delivers events to the toy network's nodes and executes their outputs.
 
 use super::*;
 use crate::holdings::QUARTERS_ALL;
@@ -16,7 +16,7 @@ impl Net {
             Event::Start => self.begin(node),
             Event::Wake if self.nodes[node].wake > now => {}
             Event::Wake => {
-                // Spent, so that the next one is set even for the same moment.
+                // Clear the wake-up, so that the next one is scheduled even for the same instant.
                 self.nodes[node].wake = now + Duration::from_secs(3600);
                 self.nodes[node].core.handle_timeout(now);
             }
@@ -76,7 +76,7 @@ impl Net {
                 self.nodes[node].view.insert(other);
                 self.reconsider_homes(node);
             }
-            // What was lost on the way, or is moot.
+            // The event was lost in transit or is obsolete.
             _ => {}
         }
     }
@@ -137,7 +137,7 @@ impl Net {
         }
     }
 
-    /// Tells a home what gossip has told.
+    /// Gives a home the holders known from gossip.
     fn learn(&mut self, node: usize) {
         let known = |other: &usize| self.nodes[*other].alive && self.reaches(node, *other);
         let everybody: Vec<usize> = (0..self.nodes.len()).filter(known).collect();
@@ -174,13 +174,13 @@ impl Net {
         );
     }
 
-    /// Lets a node's client read on, and does what the node wants.
+    /// Advances a node's client and executes the node's outputs.
     pub(super) fn follow(&mut self, node: usize) {
         self.read(node);
         while let Some(output) = self.nodes[node].core.poll_output() {
             self.carry_out(node, output);
         }
-        // Only the last alarm set counts; earlier ones ring in vain.
+        // Only the latest wake-up counts. Earlier ones are ignored.
         let Some(wake) = self.nodes[node].core.wake().map(|wake| wake.max(self.now)) else {
             return;
         };
@@ -211,7 +211,7 @@ impl Net {
         }
     }
 
-    /// Whether the registry, which is being asked, wants to be left alone.
+    /// Records a registry request and returns whether the registry is asking for a backoff.
     fn rests(&mut self) -> bool {
         if let Some(rest) = self.rest.take() {
             self.rest_until = Some(self.now + rest);
@@ -249,7 +249,7 @@ impl Net {
                 }
                 self.push(TRANSFER, node, Event::Left(ticket));
             }
-            // Who is done is known to homes without a word.
+            // Homes learn of finished nodes directly.
             Output::Announce(..) | Output::Stop(_) => {}
         }
     }
