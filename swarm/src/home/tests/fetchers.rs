@@ -1,0 +1,201 @@
+//! How long a fetcher keeps its lease, and when other members may start fetching.
+
+use super::*;
+
+#[test]
+fn the_first_fetcher_is_left_alone_until_its_first_piece_is_there() {
+    let begun = || {
+        let mut rig = Rig::new(3);
+        (1..=3).for_each(|byte| drop(rig.register(byte)));
+        let first = rig.lease(1);
+        assert!(
+            matches!(
+                rig.pull(2, None, true),
+                PullPieceResponse::Wait { retry_after, .. } if retry_after == times::MOMENT
+            ),
+            "it shall come again soon"
+        );
+        (rig, first)
+    };
+    let (mut rig, first) = begun();
+    rig.report(1, Some(first), 0, 1);
+    for byte in [2, 3] {
+        assert!(
+            matches!(
+                rig.pull_from(byte, 1, None, true),
+                PullPieceResponse::Lease(_)
+            ),
+            "it is there"
+        );
+    }
+
+    let (mut rig, _) = begun();
+    let alone = |rig: &mut Rig, until| {
+        while rig.now < until {
+            rig.now += times::PULSE;
+            rig.home.handle_alive(node(1), rig.now);
+        }
+    };
+    let over = rig.now + Tuning::DEFAULT.first_alone;
+    alone(&mut rig, over - times::PULSE);
+    assert!(matches!(
+        rig.pull(2, None, true),
+        PullPieceResponse::Wait { .. }
+    ));
+    alone(&mut rig, over);
+    assert!(rig.lease(2).pieces.first > PieceIndex(0), "it takes long");
+
+    let (mut rig, mut lease) = begun();
+    let give_back = |rig: &mut Rig, lease: Lease| {
+        let (lease, pieces) = (Some(lease.id), Vec::new());
+        let request = ReportPieceRequest {
+            task: task(),
+            lease,
+            pieces,
+            release: true,
+            pause: Added::default(),
+        };
+        rig.home.report_piece(node(1), &request, rig.now).unwrap();
+    };
+    for _ in 0..10 {
+        rig.now += Tuning::DEFAULT.first_alone / 10;
+        give_back(&mut rig, lease);
+        lease = rig.lease(1);
+        assert_eq!(
+            lease.pieces.first,
+            PieceIndex(0),
+            "a released run is leased again"
+        );
+    }
+    rig.lease(2);
+
+    // A home that takes over does not yet know which pieces exist.
+    let mut rig = Rig::new(3);
+    for byte in 1..=3 {
+        let moved = RegisterRequest {
+            moved: true,
+            ..RegisterRequest::new(task(), Some(geometry()), None)
+        };
+        rig.home.register(node(byte), moved, rig.now).unwrap();
+    }
+    rig.now += Duration::from_secs(1);
+    rig.lease(1);
+    rig.lease(2);
+}
+
+#[test]
+fn a_lease_lapses_without_progress_and_goes_to_another() {
+    let mut rig = Rig::new(2);
+    rig.register(1);
+    rig.register(2);
+    let first = rig.lease(1);
+    rig.now += Tuning::DEFAULT.first_alone;
+    rig.home.handle_alive(node(1), rig.now);
+    let second = rig.lease(2);
+    assert!(!first.pieces.contains(second.pieces.first));
+    rig.report(1, Some(first), 0, 3);
+    // Both are alive, but neither receives anything from the registry.
+    let lapse = rig.now + times::TIMEOUT;
+    while rig.now + Duration::from_millis(100) < lapse {
+        rig.now += Duration::from_millis(100);
+        rig.home.handle_alive(node(1), rig.now);
+        rig.home.handle_alive(node(2), rig.now);
+        assert_eq!(rig.home.watched(rig.now).len(), 2);
+    }
+    rig.now = lapse - Duration::from_millis(1);
+    assert_eq!(
+        rig.report(2, Some(second), second.pieces.first.0, 1).lease,
+        LeaseState::Held
+    );
+    rig.now += Duration::from_millis(1);
+    // The first three pieces arrived. The rest of the first run is free again.
+    assert_eq!(
+        rig.report(1, Some(first), 3, 1).lease,
+        LeaseState::Over,
+        "it lapsed"
+    );
+    let mut again = PullPieceRequest {
+        task: task(),
+        have: None,
+        lacking: vec![],
+        urgent: None,
+        can_fetch: true,
+        registry: Added::default(),
+    };
+    again.lacking.clear();
+    match rig.home.pull_piece(node(1), &again, rig.now).unwrap() {
+        PullPieceResponse::Lease(lease) => assert_eq!(lease.pieces.first, PieceIndex(4)),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn the_lease_of_a_silent_fetcher_is_free_soon() {
+    let mut rig = Rig::new(3);
+    for byte in 1..=3 {
+        rig.register(byte);
+    }
+    let lease = rig.lease(1);
+    rig.now += times::SILENCE - Duration::from_millis(1);
+    let urgent = Some(lease.pieces.first.0);
+    assert!(
+        !matches!(
+            rig.pull(2, urgent, true),
+            PullPieceResponse::Lease(other) if other.pieces.first == lease.pieces.first
+        )
+    );
+    rig.now += Duration::from_millis(1);
+    let PullPieceResponse::Lease(single) = rig.pull(2, urgent, true) else {
+        panic!("a reader waits for nobody silent")
+    };
+    assert_eq!(
+        single.pieces,
+        PieceRange {
+            first: lease.pieces.first,
+            count: 1
+        }
+    );
+    assert_eq!(rig.report(1, Some(lease), 3, 1).lease, LeaseState::Over);
+}
+
+#[test]
+fn a_registry_that_works_is_left_to_one_member_until_it_has_given_something() {
+    let mut rig = Rig::new(3);
+    (1..=3).for_each(|byte| drop(rig.register(byte)));
+    let works = |rig: &mut Rig, byte, lease: Lease| {
+        let pause = Added(Some(Pause {
+            registry: RegistryTag(1),
+            left: times::PAUSE,
+        }));
+        let request = ReportPieceRequest {
+            task: task(),
+            lease: Some(lease.id),
+            pieces: Vec::new(),
+            release: false,
+            pause,
+        };
+        rig.home
+            .report_piece(node(byte), &request, rig.now)
+            .unwrap();
+    };
+    let first = rig.lease(1);
+    works(&mut rig, 1, first);
+    rig.now += times::PAUSE / 2;
+    rig.home.handle_alive(node(1), rig.now);
+    assert!(matches!(
+        rig.pull(2, None, true),
+        PullPieceResponse::Wait {
+            paused: Added(Some(_)),
+            ..
+        }
+    ));
+    rig.report(1, Some(first), 0, 1);
+    let PullPieceResponse::Lease(second) = rig.pull_from(2, 1, None, true) else {
+        panic!("it has the blob")
+    };
+    works(&mut rig, 2, second);
+    assert!(
+        matches!(rig.pull_from(3, 1, None, true), PullPieceResponse::Lease(_)),
+        "it is merely slow"
+    );
+}
