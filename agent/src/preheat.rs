@@ -380,7 +380,8 @@ impl Job {
                 .as_str()
                 .ok_or_else(|| wrong("a header value is not a string"))?;
             let header = (name.parse::<HeaderName>().ok()).zip(HeaderValue::from_str(value).ok());
-            let (name, value) = header.ok_or_else(|| wrong("a header has an invalid name or value"))?;
+            let (name, value) =
+                header.ok_or_else(|| wrong("a header has an invalid name or value"))?;
             headers.insert(name, value);
         }
         let url = || {

@@ -26,8 +26,10 @@ use super::{defaults, scalar, text_of};
 /// The header of the output.
 const HEAD: &str =
     "# Imported from a dfdaemon.yml of Dragonfly v1. `darter config default` prints all keys with \
-     their reasons.\n# To join a swarm, add these keys, which v1 did not have:\n# secret_file: \
-     /etc/darter/secret\n# discovery: [{static: {addresses: [\"10.77.0.1:8002\"]}}]\n";
+     their reasons.\n\
+     # To join a swarm, add these keys, which v1 did not have:\n\
+     # secret_file: /etc/darter/secret\n\
+     # discovery: [{static: {addresses: [\"10.77.0.1:8002\"]}}]\n";
 
 /// The note that an imported agent is proxy-only. In v1, any client that reached a supernode could
 /// join.

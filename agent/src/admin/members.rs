@@ -150,13 +150,16 @@ mod tests {
         let shown = serde_json::to_value(shown(&roster, &seeds, name)).unwrap();
         let of = |last: u8, state: &str| {
             json!({
-                "state": state, "gossip": format!("10.0.0.{last}:8002"), "peer": format!("10.0.0.{last}:15001"),
+                "state": state, "gossip": format!("10.0.0.{last}:8002"),
+                "peer": format!("10.0.0.{last}:15001"),
                 "node": format!("{last:02x}").repeat(4), "role": "seed", "zone": 0, "epoch": 5,
             })
         };
         let mut two = of(2, "alive");
         (two["name"], two["zone_name"]) = ("two".into(), "room-1".into());
-        let expected = json!([of(1, "me"), two, of(3, "alive"), {"state": "silent", "gossip": "10.0.0.9:8002"}]);
+        let expected = json!([
+            of(1, "me"), two, of(3, "alive"), {"state": "silent", "gossip": "10.0.0.9:8002"}
+        ]);
         assert_eq!(shown, expected);
     }
 }

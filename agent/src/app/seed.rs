@@ -57,7 +57,9 @@ pub(super) async fn keep(gossip: Arc<Gossip>, tracker: Arc<GossipTracker>, fligh
                 Some(_) => {}
                 None => return,
             },
-            Some(Ok((task, kept))) = pulls.join_next() => tracing::debug!(%task, ?kept, "a blob is kept for others"),
+            Some(Ok((task, kept))) = pulls.join_next() => {
+                tracing::debug!(%task, ?kept, "a blob is kept for others")
+            }
         }
     }
 }

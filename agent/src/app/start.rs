@@ -140,8 +140,9 @@ pub(super) async fn start(config: &Config, passed: Passed) -> anyhow::Result<Run
     running.serve_peers(home, introductions);
     running.keep_up(config, readiness);
     tracing::info!(
-        name = config.node.name, node = %node.id(), cluster = config.node.cluster, proxy = %config.proxy.listen,
-        peers = running.peers.is_some(), transport = ?config.peer.transport, version = env!("CARGO_PKG_VERSION"),
+        name = config.node.name, node = %node.id(), cluster = config.node.cluster,
+        proxy = %config.proxy.listen, peers = running.peers.is_some(),
+        transport = ?config.peer.transport, version = env!("CARGO_PKG_VERSION"),
         "the agent runs"
     );
     Ok(running)

@@ -112,7 +112,12 @@ pub struct AgentArgs {
 #[derive(Clone, Debug, clap::Args)]
 pub struct DemoArgs {
     /// The number of agents.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(DEMO_AGENTS_MIN..=DEMO_AGENTS_MAX))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u16).range(DEMO_AGENTS_MIN..=DEMO_AGENTS_MAX)
+    )]
     pub agents: u16,
     /// The image size, such as 200MiB. Layers are scaled proportionally.
     #[arg(long = "size", value_name = "SIZE", value_parser = demo_size)]
@@ -136,7 +141,12 @@ pub struct GenCaArgs {
     #[arg(long, value_name = "H,...", value_delimiter = ',', required = true, value_parser = host)]
     pub hosts: Vec<HostPattern>,
     /// The validity period in days.
-    #[arg(long, value_name = "N", default_value_t = CA_DAYS, value_parser = clap::value_parser!(u32).range(1..=CA_DAYS_MAX))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = CA_DAYS,
+        value_parser = clap::value_parser!(u32).range(1..=CA_DAYS_MAX)
+    )]
     pub days: u32,
     /// Replace an existing CA. This invalidates the certificates that it signed.
     #[arg(long)]

@@ -45,7 +45,11 @@ pub struct PreheatArgs {
     pub nodes: Option<Nodes>,
     /// Keep the image on this many nodes, replacing any that leave, until `darter images
     /// --release`.
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=i64::from(KEEP_MAX)))]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        value_parser = clap::value_parser!(u8).range(1..=i64::from(KEEP_MAX))
+    )]
     pub keep: Option<u8>,
     /// The agent to contact.
     #[command(flatten)]

@@ -392,7 +392,10 @@ mod tests {
         let health =
             "[+]proxy ok: listens on 127.0.0.1:65001\n[-]secret none: this node only caches\n\
              readyz check passed\n";
-        let sources = json!({"registry_bytes": 10, "passed_bytes": 5, "peers": {"10.0.0.1:15001": 20, "10.0.0.2:15001": 1}});
+        let sources = json!({
+            "registry_bytes": 10, "passed_bytes": 5,
+            "peers": {"10.0.0.1:15001": 20, "10.0.0.2:15001": 1}
+        });
         let expected = json!({
             "checks": [
                 {"name": "proxy", "well": true, "says": "listens on 127.0.0.1:65001"},
@@ -409,9 +412,12 @@ mod tests {
 
     #[test]
     fn what_came_past_the_swarm_is_not_spared() {
-        let sources = json!({"registry_bytes": 0, "passed_bytes": 54 << 20, "peers": {"10.0.0.1:15001": 1 << 19}});
+        let sources = json!({
+            "registry_bytes": 0, "passed_bytes": 54 << 20, "peers": {"10.0.0.1:15001": 1 << 19}
+        });
         let missed = json!([{
-            "host": "r.example", "passed": true, "requests": 2, "bytes": 54 << 20, "last": "2026-12-21T12:00:00Z",
+            "host": "r.example", "passed": true, "requests": 2, "bytes": 54 << 20,
+            "last": "2026-12-21T12:00:00Z",
             "names": ["r.example/a:1", "r.example/b:1"], "says": "no pull could begin",
         }]);
         assert_eq!(
@@ -429,8 +435,10 @@ mod tests {
     #[test]
     fn what_is_shown_is_for_people() {
         let pull = json!({
-            "task": "sha256:0123456789abcdef", "what": "app/b", "ended": "2026-12-21T12:00:00Z", "bytes": 41_943_040, "ms": 940,
-            "from_peers": 30_000_000, "from_source": 10_000_000, "peers": 2, "reason": "peers were slow", "error": null,
+            "task": "sha256:0123456789abcdef", "what": "app/b", "ended": "2026-12-21T12:00:00Z",
+            "bytes": 41_943_040, "ms": 940,
+            "from_peers": 30_000_000, "from_source": 10_000_000, "peers": 2,
+            "reason": "peers were slow", "error": null,
         });
         let sources = json!({"registry_bytes": 10 << 20, "peers": {"10.0.0.1:15001": 30 << 20}});
         let text = overview(

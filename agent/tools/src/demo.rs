@@ -1,10 +1,11 @@
-//! `darter demo`: the job done before one's eyes, on one machine.
+//! `darter demo`: shows a swarm at work on one machine.
 //!
-//! A small registry and several agents, each a process of its own, on loopback. Clients pull one image through every
-//! agent at the same moment, then again; the report says what came from where and whether all is right. The agents are
-//! this very binary, and every part can be used by tests: [`registry`], [`image`], [`cluster`]. What pulls is [`crate::client`].
+//! It runs a small registry and several agent processes on loopback. Clients pull one image through
+//! all agents at once, and then again. The report shows where the data came from and whether it was
+//! correct.
 //!
-//! Not here: anything that an agent does.
+//! The agents run this same binary. Tests can reuse [`registry`], [`image`] and [`cluster`]. The
+//! pulls use [`crate::client`].
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -36,36 +37,36 @@ use progress::{Progress, Style};
 use registry::{Registry, Stats};
 use report::{AgentReport, Outcome, Report};
 
-/// Bytes of the image unless told otherwise: 160 MiB, in layers from 300 KiB to 96 MiB.
+/// The default image size: 160 MiB, in layers from 300 KiB to 96 MiB.
 pub const SIZE_BYTES: u64 = 160 << 20;
 
-/// How long the agents may take to find each other. A second is usual; their first round of discovery may take three,
-/// and a machine that has just compiled all this may be busy.
+/// The time allowed for the agents to find each other. A second is typical, but discovery's first
+/// round can take three, and the machine may be busy.
 const READY_MAX: Duration = Duration::from_secs(60);
 
-/// How long the counts of registry and agents may take to agree after the last byte: they are read at one moment and
-/// written at another.
+/// The time allowed for the counters of the registry and the agents to agree. They are updated
+/// slightly after the last byte.
 const SETTLE_MAX: Duration = Duration::from_secs(2);
 
-/// How often they are read meanwhile.
+/// The polling interval for those counters.
 const SETTLE_EVERY: Duration = Duration::from_millis(20);
 
-/// Disk that is wanted beside the caches: journals, logs, the file system's own.
+/// The disk space needed beyond the caches, for journals, logs and file system overhead.
 const SPARE_BYTES: u64 = 64 << 20;
 
-/// What is said when a task panicked, which is a bug.
-const BROKEN: &str = "a part of the demonstration broke";
+/// The error for a panicked task, which is a bug.
+const BROKEN: &str = "a task of the demo panicked";
 
-/// What to show.
+/// The demo's options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// How many agents, 1 to [`cluster::AGENTS_MAX`].
+    /// The number of agents, 1 to [`cluster::AGENTS_MAX`].
     pub agents: usize,
-    /// About how many bytes the image has; the layers keep their proportions.
+    /// The approximate image size. Layers are scaled proportionally.
     pub size_bytes: u64,
-    /// Write nothing but one JSON object, and errors.
+    /// Print only one JSON object and any errors.
     pub json: bool,
-    /// Leave the agents running until Ctrl-C, so that their pages can be looked at.
+    /// Leave the agents running until Ctrl-C, so that their web pages can be viewed.
     pub stay: bool,
 }
 
@@ -80,15 +81,15 @@ impl Default for Options {
     }
 }
 
-/// Why there is nothing to report, for people. Everything that was started is stopped and removed.
+/// The demo could not produce a report. Everything that it started has been stopped and removed.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct DemoError(#[from] anyhow::Error);
 
-/// Shows it all: writes the table, or the JSON object, to standard output. Returns whether everything was right.
+/// Runs the demo and prints the table or JSON object to stdout. Returns whether all checks passed.
 ///
 /// # Errors
-/// If there was nothing to show. Processes and files are gone in any case.
+/// Fails if no report could be produced. Processes and files are cleaned up either way.
 pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>> {
     Box::pin(async move {
         let style = Style::choose(options.json);
@@ -99,12 +100,12 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>>
             () = &mut interrupted => Err(anyhow!("interrupted")),
         };
         if let Some(cluster) = cluster {
-            // An error brings the log of the agent that is to blame; a wrong figure has no culprit yet.
+            // An error includes the failing agent's log. A failed check could be any agent's fault.
             if report.as_ref().is_ok_and(|report| !report.ok()) {
                 for agent in cluster.agents() {
                     let _ = writeln!(
                         std::io::stderr(),
-                        "{} wrote at last:\n{}",
+                        "last log lines of {}:\n{}",
                         agent.name(),
                         agent.log_tail()
                     );
@@ -148,15 +149,15 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, Result<bool, DemoError>>
     })
 }
 
-/// Everything up to the report. The cluster is left in `running`, whatever happens.
+/// Runs the demo up to the report. The cluster is stored in `running`, even on failure.
 async fn perform(
     options: Options,
     style: Style,
     running: &mut Option<Cluster>,
 ) -> anyhow::Result<Report> {
     enough_space(&options)?;
-    let program = std::env::current_exe().context("cannot find this program's own file")?;
-    say(style, "making an image of five layers");
+    let program = std::env::current_exe().context("cannot find this program's executable")?;
+    say(style, "generating an image with five layers");
     let image = tokio::task::spawn_blocking(move || Image::demo(options.size_bytes))
         .await
         .context(BROKEN)?;
@@ -194,7 +195,7 @@ async fn perform(
     report
 }
 
-/// Pulls cold and warm, and asks everybody what came from where.
+/// Runs the cold and warm pulls and collects the counters.
 async fn observe(
     cluster: &Cluster,
     registry: &Registry,
@@ -232,8 +233,8 @@ async fn observe(
     })
 }
 
-/// Pulls `image` through each of `agents`, all beginning at the same moment, each on a task of its own. The outcomes
-/// are in the order of the agents.
+/// Pulls `image` through all `agents` at once, each in its own task. Returns the outcomes in agent
+/// order.
 async fn pull_through_all(
     agents: &[Agent],
     registry: SocketAddr,
@@ -256,20 +257,20 @@ async fn pull_through_all(
             }
         }))
     });
-    // Collected first, so that all of them run before the first is waited for.
+    // Collect first, so that all pulls start before any is awaited.
     let pulls: Vec<_> = pulls.collect();
     let names = agents.iter().map(|agent| agent.name().to_owned());
     let progress = Progress::new(style, names.zip(transfers));
     progress.during(try_join_all(pulls)).await.context(BROKEN)
 }
 
-/// What the agents read and what the registry sent, as soon as the two agree, or when waiting longer is no use.
+/// Returns the counters of the agents and the registry, once they agree or the deadline passes.
 async fn settled(agents: &[Agent], registry: &Registry) -> anyhow::Result<(Vec<Sources>, Stats)> {
     let end = Instant::now() + SETTLE_MAX;
     loop {
         let mut sources = Vec::with_capacity(agents.len());
         for agent in agents {
-            // The metric is what operators see, so it is the one that is held against the registry's count.
+            // Compare the metric with the registry's count, because that is what operators see.
             let registry_bytes = agent.metric("darter_registry_received_bytes_total").await?;
             sources.push(Sources {
                 registry_bytes,
@@ -285,7 +286,7 @@ async fn settled(agents: &[Agent], registry: &Registry) -> anyhow::Result<(Vec<S
     }
 }
 
-/// Peers by their names, whether the agent calls them so or by address.
+/// Rekeys peers by name, whether the agent reported names or addresses.
 fn by_name(agents: &[Agent], peers: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
     let mut named = BTreeMap::new();
     for (peer, bytes) in peers {
@@ -299,10 +300,10 @@ fn by_name(agents: &[Agent], peers: BTreeMap<String, u64>) -> BTreeMap<String, u
     named
 }
 
-/// Whether the caches fit, all of them at once.
+/// Checks that all caches fit on the disk together.
 fn enough_space(options: &Options) -> anyhow::Result<()> {
     let directory = std::env::temp_dir();
-    let disk = rustix::fs::statvfs(&directory).context("cannot ask the disk for its free space")?;
+    let disk = rustix::fs::statvfs(&directory).context("cannot determine the free disk space")?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     let needed = options
         .size_bytes
@@ -311,13 +312,15 @@ fn enough_space(options: &Options) -> anyhow::Result<()> {
     if free < needed {
         let directory = directory.display();
         bail!(
-            "the caches take {needed} bytes in {directory}, where {free} are free; TMPDIR names another"
+            "the caches take {needed} bytes in {directory}, but only {free} are free; set TMPDIR \
+             to use another directory"
         );
     }
     Ok(())
 }
 
-/// Ends when the process is asked to end. From then on only this decides how.
+/// Returns a future that completes on a termination signal. This replaces the default signal
+/// handling.
 pub(crate) fn interruption() -> std::io::Result<impl Future<Output = ()>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -331,10 +334,10 @@ pub(crate) fn interruption() -> std::io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// Tells a person what goes on.
+/// Prints a progress message.
 fn say(style: Style, text: &str) {
     if style != Style::Silent {
-        // Nobody reads it; the work goes on.
+        // A closed stderr must not stop the demo.
         let _ = writeln!(std::io::stderr(), "{text}");
     }
 }

@@ -1,10 +1,15 @@
-//! `darter get`: a file over HTTP, through this machine's agent where there is one, else from its source.
+//! `darter get`: downloads a file over HTTP, through the local agent if there is one, or else from
+//! the source.
 //!
-//! Reading order: `options` (what is asked for) with `headers` and `netrc`, `name` and `output` (where the file stands), `transfer`
-//! (how it comes) with `ask` (the two ways), `check`, `limit`, `progress` and `share`; `index` gets a whole folder, `model` a model. [`dfget`] is the
-//! same for Dragonfly v1's scripts.
+//! The modules, in reading order:
 //!
-//! Not here: the swarm. An agent is asked as a proxy is, and whatever goes wrong with it, the source is asked.
+//! - `options` parses the arguments, with `headers` and `netrc`.
+//! - `name` and `output` choose and write the output file.
+//! - `transfer` downloads it, with `ask`, `check`, `limit`, `progress` and `share`.
+//! - `index` downloads a directory, and `model` a model.
+//! - [`dfget`] offers the same to Dragonfly v1's scripts.
+//!
+//! This module does not join the swarm. It uses the agent as a proxy and falls back to the source.
 
 mod ask;
 mod check;
@@ -47,28 +52,29 @@ use output::Target;
 use progress::{Meter, Progress};
 use transfer::{Event, Failure, Got, Straight, Transfer};
 
-/// Exit code of a call that was told to stop, as shells give it for an interrupted program.
+/// The exit code after a stop signal, as shells report for an interrupted program.
 const EXIT_STOPPED: u8 = 130;
 
-/// What calls of one home share stands here in the user's own folder. Dragonfly v1's name, so that scripts find it.
+/// The default `--home`, inside the user's home directory. It has Dragonfly v1's name, so that
+/// scripts find it.
 const HOME: &str = ".small-dragonfly";
 
-/// Why a call ended before its work did.
+/// The reason that a call ended early.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Ended {
-    /// `--timeout` is over.
+    /// `--timeout` expired.
     #[error("it took longer than --timeout")]
     Late,
-    /// Somebody pressed Ctrl-C, or the machine shuts down.
+    /// The process received Ctrl-C or another stop signal.
     #[error("stopped")]
     Stopped,
 }
 
-/// What all files of one call have in common.
+/// The state shared by all files of one call.
 pub(crate) struct Call<'a> {
     options: &'a Options,
     headers: HeaderMap,
-    /// What the next file has to hash to.
+    /// The expected hashes of the next file.
     expected: Vec<Expected>,
     upstream: Upstream,
     agent: Result<String, Straight>,
@@ -76,7 +82,7 @@ pub(crate) struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// Prepares a call. `caller` stands behind the program's name in `User-Agent`.
+    /// Prepares a call. `caller` follows the program's name in `User-Agent`.
     pub(crate) fn new(source: &Source, options: &'a Options, caller: &str) -> anyhow::Result<Self> {
         let upstream = trust::upstream(options, &source.url)?;
         let total = options.totallimit.filter(|total| *total > 0);
@@ -102,12 +108,12 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// The agent is not to be asked.
+    /// Bypasses the agent.
     pub(crate) fn go_straight(&mut self) {
         self.agent = Err(Straight::Asked);
     }
 
-    /// Gets one file.
+    /// Downloads one file.
     async fn fetch(
         &mut self,
         url: &Url,
@@ -119,7 +125,7 @@ impl<'a> Call<'a> {
             .as_str()
             .parse()
             .map_err(|error: http::uri::InvalidUri| {
-                let trouble = ask::Trouble::Broken(format!("the URL cannot be asked for: {error}"));
+                let trouble = ask::Trouble::Broken(format!("invalid URL: {error}"));
                 Failure::Source {
                     straight: Straight::Asked,
                     trouble,
@@ -142,12 +148,12 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Whether a call is about its own connections to the source, which no agent makes.
+/// Returns whether the options change TLS verification, which requires a direct connection.
 fn is_own_way(options: &Options) -> bool {
     options.insecure || !options.cacerts.is_empty()
 }
 
-/// The folder that calls share.
+/// Returns the directory that calls share.
 fn home(options: &Options) -> anyhow::Result<PathBuf> {
     let own = || {
         std::env::home_dir()
@@ -158,10 +164,10 @@ fn home(options: &Options) -> anyhow::Result<PathBuf> {
         .home
         .clone()
         .or_else(own)
-        .context("there is no home folder: name one with --home")
+        .context("there is no home directory: set one with --home")
 }
 
-/// Does `work` until it is done, its time is over, or somebody ends it.
+/// Runs `work` until it completes, times out or is interrupted.
 async fn bounded<T>(work: impl Future<Output = T>, timeout: Option<Duration>) -> Result<T, Ended> {
     let late = async {
         match timeout.filter(|timeout| !timeout.is_zero()) {
@@ -172,7 +178,7 @@ async fn bounded<T>(work: impl Future<Output = T>, timeout: Option<Duration>) ->
     let stopped = async {
         match interruption() {
             Ok(interrupted) => interrupted.await,
-            // Then the system ends this process itself.
+            // Without a handler, the default signal action ends the process.
             Err(_) => std::future::pending().await,
         }
     };
@@ -184,15 +190,17 @@ async fn bounded<T>(work: impl Future<Output = T>, timeout: Option<Duration>) ->
     }
 }
 
-/// What is said of a call that does without the agent, before anything is asked.
+/// Returns the warnings to print before a call that bypasses the agent.
 fn warnings(options: &Options) -> Vec<&'static str> {
     let mut lines = Vec::new();
     if options.insecure {
-        lines.push("WARNING: --insecure: whoever answers is believed, and may read what is sent and change what comes");
+        lines.push(
+            "WARNING: --insecure: the server is not verified, so an attacker could read or alter \
+             the transfer");
     }
     if is_own_way(options) && options.agent != Agent::None {
         lines.push(
-            "going past the agent: --cacerts and --insecure are about this call's own connections",
+            "bypassing the agent: --cacerts and --insecure only apply to direct connections",
         );
     }
     lines
@@ -233,7 +241,7 @@ async fn one(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode {
     match bounded(show(&mut call, url, &target, style, &meter), timeout).await {
         Ok(Ok(line)) if style != Style::Silent => terminal::print(&line),
         Ok(Ok(_)) => ExitCode::SUCCESS,
-        // Nothing stays of a file that is wrong or cannot be written.
+        // No partial file remains after a mismatch or a write error.
         Ok(Err(error @ Failure::Output(_))) => terminal::fail(&chain(&error)),
         Ok(Err(error)) => terminal::fail(&with_rest(&chain(&error), &meter)),
         Err(Ended::Stopped) => {
@@ -244,16 +252,16 @@ async fn one(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode {
     }
 }
 
-/// Where a file is to stand.
+/// Chooses the output path.
 fn target(output: Option<&Path>, url: &Url) -> anyhow::Result<Target> {
     let path = output
         .map(Path::to_owned)
         .or_else(|| name::of(url).map(PathBuf::from));
-    let path = path.context("the URL names no file: say where it is to stand, with -o FILE")?;
+    let path = path.context("the URL has no file name: set one with -o FILE")?;
     Ok(Target::new(&path)?)
 }
 
-/// Gets one file, shows how far it is, and gives the line that is its result.
+/// Downloads one file with a progress display, and returns its result line.
 async fn show(
     call: &mut Call<'_>,
     url: &Url,
@@ -274,16 +282,17 @@ async fn show(
     Ok(result(target, got, started.elapsed(), meter))
 }
 
-/// What a person is told on the way. An agent that is not there is no news: on most machines there is none.
+/// Returns the message for an event. A missing agent is not reported, because most machines have
+/// none.
 fn told(event: &Event<'_>) -> Option<String> {
     Some(match event {
         Event::Left(Straight::Unreached, _) | Event::Agent(_) | Event::Source => return None,
-        Event::Left(_, trouble) => format!("{trouble}; going to the source"),
+        Event::Left(_, trouble) => format!("{trouble}; falling back to the source"),
         Event::Anew => {
-            "what was here is of another version, or cannot be told from one: beginning again"
+            "the partial file may be of another version: starting over"
                 .to_owned()
         }
-        Event::GoneOn(bytes) => format!("going on behind the {} that are here", size(*bytes)),
+        Event::GoneOn(bytes) => format!("resuming after {}", size(*bytes)),
         Event::Again(trouble) => format!("{trouble}; trying again"),
     })
 }
@@ -304,18 +313,18 @@ fn result(target: &Target, got: Got, took: Duration, meter: &Meter) -> String {
     format!("{path}: {size} in {seconds:.1} s, {way}")
 }
 
-/// An error, and what is left for the next call.
+/// Adds to an error how much the next call can resume from.
 fn with_rest(error: &str, meter: &Meter) -> String {
     match meter.kept() {
         0 => error.to_owned(),
         bytes => format!(
-            "{error}; the same command goes on behind the {} that have come",
+            "{error}; the same command goes on from the {} already received",
             size(bytes)
         ),
     }
 }
 
-/// Bytes as people read them, few ones exactly.
+/// Formats a size, exactly if it is small.
 fn size(bytes: u64) -> String {
     if bytes < 1024 {
         format!("{bytes} bytes")

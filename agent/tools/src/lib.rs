@@ -1,7 +1,7 @@
-//! What the program does without being an agent: [`get`] is `darter get` and `dfget`, [`demo`] a cluster and a registry on one machine,
-//! [`client`] plays a container runtime for the demo and the tests.
+//! The commands that run outside the agent. [`get`] implements `darter get` and `dfget`, [`demo`]
+//! runs a cluster and a registry on one machine, and [`client`] simulates a container runtime.
 //!
-//! Not here: the agent. These talk to it as any client does.
+//! They talk to an agent like any other client.
 
 pub mod client;
 pub mod demo;

@@ -1,4 +1,4 @@
-//! What good configurations mean.
+//! Tests of valid configurations.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use darter_tracker::{PieceSizeRule, Role};
 
 use super::*;
 
-/// Everything but the places.
+/// Formats a configuration without its source positions.
 fn shown(mut config: Config) -> String {
     config.origin = Origin::default();
     format!("{config:#?}")
@@ -64,7 +64,7 @@ fn the_printed_defaults_are_the_defaults() {
     );
 }
 
-/// Row 21: a seed keeps what others forget, unless it is told otherwise.
+/// Row 21: by default, a seed keeps blobs that other nodes evict.
 #[test]
 fn a_seed_keeps_blobs_for_longer() {
     let idle = |text: &str| parse(text).unwrap().cache.idle.as_secs();
@@ -159,7 +159,7 @@ discovery:
         }),
     ];
     assert_eq!(parse(text).unwrap().discovery, expected);
-    // What the defaults give as examples, all together.
+    // All examples from the defaults, combined.
     let examples = defaults::KEYS
         .iter()
         .find(|key| key.path == "discovery")
@@ -292,7 +292,9 @@ verify: before_stream
 
 #[test]
 fn empty_sections_and_nulls_are_defaults() {
-    let text = "node:\nproxy: {tls: ~}\ncache: {}\nrules:\nregistries:\nregistry_mirror: {remote: null}\nhijack: {hosts: []}\n";
+    let text =
+        "node:\nproxy: {tls: ~}\ncache: {}\nrules:\nregistries:\nregistry_mirror: {remote: null}\n\
+         hijack: {hosts: []}\n";
     let config = parse(text).unwrap();
     assert!(config.registry_mirror.remote.is_none() && !config.registry_mirror.direct);
     assert_eq!(config.cache.max_size, Space::Bytes(20 << 30));
@@ -322,7 +324,9 @@ fn the_environment_overrides_single_values() {
         ("DARTER_PORT_15003_TCP", "tcp://10.0.0.1:15003"),
         ("PATH", "/bin"),
     ];
-    let text = "node: {name: h1, zone: z}\nproxy: {listen: nonsense}\nregistry_mirror: {remote: \"https://a\"}";
+    let text =
+        "node: {name: h1, zone: z}\nproxy: {listen: nonsense}\nregistry_mirror: {remote: \
+         \"https://a\"}";
     let config = with_env(text, &env).unwrap();
     assert_eq!(config.proxy.listen.port(), 7001);
     assert_eq!(
@@ -342,7 +346,7 @@ fn the_environment_overrides_single_values() {
         IpAddr::from([127, 0, 0, 2]),
         "the address that the listeners name"
     );
-    // What only looks like such a variable is a mistake.
+    // A variable that only resembles these is an error.
     for name in [
         "DARTER_PROXY_PORT",
         "DARTER_PROXY",
@@ -357,7 +361,7 @@ fn the_environment_overrides_single_values() {
             Place::Environment(name.to_owned())
         );
     }
-    // Every single value has its variable.
+    // Every scalar has a variable.
     for key in defaults::KEYS.iter().filter(|key| key.scalar) {
         assert_eq!(
             shown(with_env("", &[(&defaults::variable(key.path), key.default)]).unwrap()),
@@ -366,15 +370,16 @@ fn the_environment_overrides_single_values() {
     }
 }
 
-/// What is shown is the same configuration, and says who has given what.
+/// The output is an equivalent configuration and names the source of each value.
 #[test]
 fn what_is_in_force_is_shown_with_its_origin() {
     let files = Files::new();
     let (cert, key) = files.pair("proxy");
     let text = format!(
-        "node: {{name: 'null', cluster: lab}}\nproxy: {{listen: 127.0.0.1:1, tls: {{cert: {cert}, key: {key}}}}}\n\
-         rules: [{{regex: 'blobs/sha256:.*\\d, \"x\"'}}]\ndiscovery: [static: ['10.77.0.1:8002', \"[fd00::1]:8002\"]]\n\
-         registries: {{'10.77.0.1:5000': {{insecure_http: yes}}, a.org: }}\n"
+        "node: {{name: 'null', cluster: lab}}\nproxy: {{listen: 127.0.0.1:1, tls: {{cert: {cert}, \
+         key: {key}}}}}\nrules: [{{regex: 'blobs/sha256:.*\\d, \"x\"'}}]\ndiscovery: [static: \
+         ['10.77.0.1:8002', \"[fd00::1]:8002\"]]\nregistries: {{'10.77.0.1:5000': {{insecure_http: \
+         yes}}, a.org: }}\n"
     );
     let config = with_env(
         &text,
@@ -404,7 +409,7 @@ fn what_is_in_force_is_shown_with_its_origin() {
 
 #[test]
 fn an_address_to_advertise_is_found() {
-    // With peers it must be one that others reach; without, anything will do.
+    // With peers the address must be reachable. Without them, any address works.
     let files = Files::new();
     let secret = files.write("secret", secret(), 0o600);
     match parse(&format!("secret_file: {secret}")) {
@@ -416,7 +421,7 @@ fn an_address_to_advertise_is_found() {
             assert!(
                 problems
                     .to_string()
-                    .contains("no address that others could reach")
+                    .contains("no address that peers could reach")
             );
         }
     }

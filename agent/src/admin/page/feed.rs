@@ -112,7 +112,10 @@ impl Page {
     }
 
     fn agent(&self) -> serde_json::Value {
-        json!({"cluster": self.admin.cluster, "build": VERSION, "proxy": self.admin.proxy, "stopping": self.left})
+        json!({
+            "cluster": self.admin.cluster, "build": VERSION, "proxy": self.admin.proxy,
+            "stopping": self.left
+        })
     }
 
     fn members(&self) -> (usize, Vec<members::Shown>) {

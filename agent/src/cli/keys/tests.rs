@@ -1,5 +1,5 @@
-//! The CA as its users see it: x509-parser for what it says, the agent's configuration for what clients believe, and openssl
-//! where it is installed.
+//! Tests the CA with x509-parser for its contents, with the agent's configuration for client trust,
+//! and with openssl if it is installed.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -27,7 +27,7 @@ fn args(out: &Path, hosts: &str) -> GenCaArgs {
     }
 }
 
-/// Why there is no CA in a folder.
+/// Returns the error from generating a CA in `out`.
 fn refused(out: &Path) -> String {
     gen_ca(&args(out, "b.org")).unwrap_err().to_string()
 }
@@ -36,7 +36,8 @@ fn mode(path: &Path) -> u32 {
     path.metadata().unwrap().mode() & 0o7777
 }
 
-/// Whether a client that trusts the CA believes a leaf of it for a host: if not, an agent that is to end its TLS warns.
+/// Returns whether clients accept the CA's leaf for a host. If not, the agent's configuration
+/// warns.
 fn believed(dir: &Path, host: &str) -> bool {
     let dir = dir.display();
     let text =
@@ -94,7 +95,7 @@ fn the_ca_says_what_it_is_for() {
     let lifetime = ca.validity().not_after.timestamp() - ca.validity().not_before.timestamp();
     assert_eq!(lifetime, 3651 * 24 * 60 * 60);
     assert!(ca.validity().is_valid());
-    // The key fits: the same check that the agent makes when it reads them.
+    // The key matches, by the same check that the agent uses.
     let key = PrivateKeyDer::from_pem_file(out.join(KEY_FILE)).unwrap();
     rustls::sign::CertifiedKey::from_der(vec![der.clone()], key, &default_provider()).unwrap();
 }
@@ -171,11 +172,11 @@ fn an_existing_ca_is_not_replaced_without_being_told() {
     let before = (fs::read(&cert).unwrap(), fs::read(&key).unwrap());
     assert!(refused(dir.path()).starts_with(&format!("{} exists already", cert.display())));
     assert_eq!(before, (fs::read(&cert).unwrap(), fs::read(&key).unwrap()));
-    // One of the two is enough to refuse, and then the other is not made either.
+    // Either file causes a refusal, and the other is not created.
     fs::remove_file(&cert).unwrap();
     assert!(refused(dir.path()).starts_with(&format!("{} exists already", key.display())));
     assert!(!cert.exists());
-    // Told so, both are replaced, and the key is closed even where the old one was open.
+    // `--overwrite` replaces both, and the key is private even if the old one was not.
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
     gen_ca(&GenCaArgs {
         overwrite: true,

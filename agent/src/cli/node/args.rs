@@ -45,7 +45,10 @@ pub struct NodeConfigureArgs {
     #[arg(long, conflicts_with = "probe")]
     pub force: bool,
     /// Restore the original files.
-    #[arg(long, conflicts_with_all = ["registries", "containerd", "no_proxy", "probe", "pull", "force"])]
+    #[arg(
+        long,
+        conflicts_with_all = ["registries", "containerd", "no_proxy", "probe", "pull", "force"]
+    )]
     pub undo: bool,
     /// Treat this directory as the root of the file system.
     #[arg(long, value_name = "DIR", default_value = "/")]

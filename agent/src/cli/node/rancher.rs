@@ -80,13 +80,15 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
         mirrors.insert(name, entry.into());
         wanted.insert("mirrors".to_owned(), mirrors.into());
         let wanted = Value::from(wanted);
-        text = changed.filter(|text| parse(&path, text).is_ok_and(|said| said == wanted)).with_context(|| {
-            format!(
-                "{} cannot be edited automatically. Add the agent there by hand, before other \
-                 endpoints, and run this again:\nmirrors:\n{lines}",
-                path.display()
-            )
-        })?;
+        text = changed
+            .filter(|text| parse(&path, text).is_ok_and(|said| said == wanted))
+            .with_context(|| {
+                format!(
+                    "{} cannot be edited automatically. Add the agent there by hand, before other \
+                     endpoints, and run this again:\nmirrors:\n{lines}",
+                    path.display()
+                )
+            })?;
     }
     if let Some(cert) = setup.tls_cert() {
         let (at, cert) = (setup.proxy(), cert.display());

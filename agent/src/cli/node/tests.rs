@@ -20,13 +20,13 @@ const CONFIG: &str =
     "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
      {insecure_http: true}}\n";
 
-/// The same, where the agent asks the mirror of [`OTHERS`].
+/// A configuration in which the agent uses the mirror of [`OTHERS`].
 const VIA: &str =
     "registry_mirror: {remote: https://registry.example.org}\nregistries: {\"10.77.0.1:5000\": \
      {insecure_http: true}, registry.example.org: {via: \"https://a.example\"}}\n";
 
 const HOSTS: &str = "/etc/containerd/certs.d/registry.example.org/hosts.toml";
-/// Somebody's settings: a mirror, and how it is to be asked.
+/// An operator's settings: a mirror and its options.
 const OTHERS: &str =
     "# ours\nserver = \"https://registry.example.org\"\n\n# first of all\n\
      [host.\"https://a.example\"]\n  capabilities = [\"pull\"] # only\n  \
@@ -88,7 +88,7 @@ impl Stage {
         super::plan(&Setup::new(args, config)?)
     }
 
-    /// What was done to each file.
+    /// Applies a plan and returns the outcome for each file.
     fn apply(&self, runtime: Runtime, mut plan: Plan) -> anyhow::Result<Vec<&'static str>> {
         let mut record = Record::load(&self.root, runtime)?;
         record.compare(&self.root, &mut plan.files)?;
@@ -115,7 +115,7 @@ impl Stage {
             .collect())
     }
 
-    /// Every file with its content and permissions, and every folder.
+    /// Returns every directory, and every file with its contents and permissions.
     fn everything(&self) -> BTreeMap<PathBuf, (Option<Vec<u8>>, u32)> {
         let (mut found, mut folders) = (BTreeMap::new(), vec![self.folder.path().to_owned()]);
         while let Some(folder) = folders.pop() {
@@ -131,7 +131,8 @@ impl Stage {
         found
     }
 
-    /// Hijacking for docker; the files are real, as the configuration reads them.
+    /// Returns hijack settings for docker. The files are real, because the configuration reads
+    /// them.
     fn hijack(&self, hosts: &str) -> String {
         let out = self.folder.path().join("ca");
         let hosts = vec![hosts.parse().unwrap()];
@@ -203,7 +204,7 @@ fn names_of_registries_are_safe_names_of_folders() {
     }
 }
 
-/// What an earlier version wrote down: one file that was there, and one that was not.
+/// A record from an earlier version, with one existing file and one new one.
 #[test]
 fn earlier_records_are_undone_to_the_byte() {
     let stage = Stage::new();
@@ -256,7 +257,8 @@ fn options_go_with_their_runtime() {
     );
 }
 
-/// The examples in `deploy/node`, reasons aside: what is written for the registry of the shipped configuration.
+/// The output for the shipped configuration matches the examples in `deploy/node`, apart from
+/// comments.
 #[test]
 fn the_shipped_examples_are_what_is_written() {
     let agent = include_str!("../../../../deploy/node/agent.yaml");
@@ -301,7 +303,7 @@ fn the_shipped_examples_are_what_is_written() {
 #[tokio::test]
 async fn nothing_is_written_unless_the_agent_answers() {
     let stage = Stage::new();
-    // A port that nobody listens on any more.
+    // A closed port.
     let free = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -332,7 +334,7 @@ async fn nothing_is_written_unless_the_agent_answers() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Whatever was there and however often it was configured: a second time changes nothing, and undo is exact.
+    /// For any initial state and number of runs, a repeat changes nothing and undo is exact.
     #[test]
     fn twice_is_once_and_undo_is_exact(
         there in proptest::option::of(prop_oneof![
@@ -351,7 +353,8 @@ proptest! {
         let stage = Stage::new();
         if let Some(there) = &there {
             stage.write(HOSTS, there);
-            fs::set_permissions(stage.root.at(Path::new(HOSTS)), fs::Permissions::from_mode(mode)).unwrap();
+            fs::set_permissions(stage.root.at(Path::new(HOSTS)), fs::Permissions::from_mode(mode))
+                .unwrap();
         }
         stage.write("/etc/darter/config.yaml", "");
         let before = stage.everything();

@@ -1,4 +1,4 @@
-//! The ways to a registry: through a tunnel, through a plain proxy, and what happens where there is none.
+//! Tests of the routes to a registry: a tunnel, a plain proxy, and connection failures.
 
 #![allow(clippy::unwrap_used)]
 
@@ -13,7 +13,7 @@ use crate::demo::authority::Authority;
 use crate::demo::image::Image;
 use crate::demo::registry::{Options, Registry};
 
-/// A proxy that opens tunnels to anywhere, or answers everything with one status, and remembers the request lines.
+/// A proxy that records request lines, and either opens tunnels or returns a fixed status.
 struct Proxy {
     address: SocketAddr,
     asked: Arc<Mutex<Vec<String>>>,
@@ -65,7 +65,7 @@ async fn tunnel(client: TcpStream, refusal: Option<&'static str>, asked: Arc<Mut
     }
     let mut registry = TcpStream::connect(target).await.unwrap();
     client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
-    // Whoever hangs up first ends it.
+    // The tunnel ends when either side closes.
     let _ = tokio::io::copy_bidirectional(&mut client, &mut registry).await;
 }
 

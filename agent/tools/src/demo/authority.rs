@@ -1,7 +1,6 @@
-//! Certificate authorities of the demonstration and of tests: one that the registry's certificate comes from, one for
-//! each agent to answer its clients with. They live as long as the process, or as the directory they are written to.
+//! Throwaway CAs for the demo and tests: one for the registry, and one per agent for hijacking.
 //!
-//! Not here: the authority of a real node, which `darter gen-ca` makes.
+//! A real node's CA comes from `darter gen-ca`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,22 +11,22 @@ use rcgen::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// Bits of an address that a name constraint on one host covers.
+/// The prefix length of a name constraint for a single address.
 const IPV4_BITS: u8 = 32;
 const IPV6_BITS: u8 = 128;
 
-/// Why no certificate was made. A bug or a host name that cannot stand in one; nothing was changed.
+/// A certificate could not be created, because of a bug or an invalid host name.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// The name or the key was refused.
+    /// The name or key was rejected.
     #[error("cannot make a certificate")]
     Certificate(#[from] rcgen::Error),
-    /// The TLS library refused what was made.
+    /// The TLS library rejected the certificate.
     #[error("cannot use the certificate")]
     Tls(#[from] rustls::Error),
 }
 
-/// A certificate authority that may vouch for a few hosts and for nobody else.
+/// A certificate authority that is restricted to a few hosts.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: CertificateDer<'static>,
@@ -36,10 +35,11 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// A new authority for `hosts`, names or addresses without ports. The constraint to them is critical.
+    /// Creates an authority with a critical name constraint for `hosts`: names or addresses without
+    /// ports.
     ///
     /// # Errors
-    /// If a host is neither a DNS name nor an address.
+    /// Fails if a host is neither a DNS name nor an address.
     pub fn new(name: &str, hosts: &[&str]) -> Result<Self, AuthorityError> {
         let mut params = CertificateParams::new(Vec::new())?;
         params.distinguished_name.push(DnType::CommonName, name);
@@ -60,22 +60,23 @@ impl Authority {
         })
     }
 
-    /// The certificate in PEM, for `registries.ca_file`, `hijack.cert` or a client's trust.
+    /// Returns the certificate as PEM, for `registries.ca_file`, `hijack.cert` or a client's trust
+    /// store.
     #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// The private key in PEM. Whoever writes it to a file makes that 0600.
+    /// Returns the private key as PEM. Write it with mode 0600.
     #[must_use]
     pub fn key_pem(&self) -> &str {
         &self.key_pem
     }
 
-    /// The TLS side of a server called `host`, with a certificate of its own.
+    /// Returns a TLS server configuration with a new certificate for `host`.
     ///
     /// # Errors
-    /// If `host` is neither a DNS name nor an address.
+    /// Fails if `host` is neither a DNS name nor an address.
     pub fn server(&self, host: &str) -> Result<Arc<rustls::ServerConfig>, AuthorityError> {
         let mut params = CertificateParams::new(vec![host.to_owned()])?;
         params.distinguished_name.push(DnType::CommonName, host);
@@ -92,10 +93,10 @@ impl Authority {
         Ok(Arc::new(config))
     }
 
-    /// The TLS side of a client that trusts this authority alone.
+    /// Returns a TLS client configuration that trusts only this authority.
     ///
     /// # Errors
-    /// If the TLS library refuses the certificate.
+    /// Fails if the TLS library rejects the certificate.
     pub fn client(&self) -> Result<Arc<rustls::ClientConfig>, AuthorityError> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(self.certificate.clone())?;

@@ -1,7 +1,8 @@
-//! Several agents on this machine, each a process of its own with its own addresses, configuration file and cache.
+//! Runs several agent processes on this machine, each with its own addresses, configuration and
+//! cache.
 //!
-//! They are the real binary and talk over real sockets. Everything they write is below one directory that is removed
-//! with the cluster. Not here: what is asked of them.
+//! They run the real binary over real sockets. All their files are in one directory, which is
+//! removed with the cluster.
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
@@ -24,13 +25,13 @@ pub use address::{Addresses, Subnet};
 pub use agent::{Agent, Sources};
 use config::Rendered;
 
-/// Most agents of a cluster: more are a matter for the simulator, not for one machine.
+/// The most agents in a cluster. Use the simulator for more.
 pub const AGENTS_MAX: usize = 64;
 
-/// Bytes of the cluster's secret: the least that an agent accepts.
+/// The length of the cluster secret, the minimum that an agent accepts.
 const SECRET_BYTES: usize = darter_swarm::identity::SECRET_BYTES_MIN;
 
-/// How often a starting agent is asked whether it is ready. It is a local question, and starting takes a second or so.
+/// The polling interval for readiness. The request is local, and startup takes about a second.
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
 /// Readable and writable by the owner only.
@@ -38,44 +39,45 @@ const PRIVATE_MODE: u32 = 0o600;
 /// Readable by all: certificates and configurations.
 const PUBLIC_MODE: u32 = 0o644;
 
-/// What a cluster is made of.
+/// The options for a cluster.
 #[derive(Debug)]
 pub struct Options {
-    /// How many agents; 1 to [`AGENTS_MAX`].
+    /// The number of agents, 1 to [`AGENTS_MAX`].
     pub agents: usize,
     /// The `darter` binary.
     pub program: PathBuf,
     /// The registry that they hijack and trust.
     pub registry: Upstream,
-    /// Laid over every agent's configuration, mapping by mapping; `null` for nothing.
+    /// Settings merged into every agent's configuration, or `null`.
     pub overrides: serde_json::Value,
 }
 
-/// A registry as agents are told of it.
+/// A registry as it appears in the agents' configuration.
 #[derive(Clone, Debug)]
 pub struct Upstream {
-    /// Where it is.
+    /// The registry's address.
     pub address: SocketAddr,
-    /// The certificate, in PEM, of the authority behind its own; `None` if it speaks plain HTTP.
+    /// The PEM certificate of its CA, or `None` for plain HTTP.
     pub authority_pem: Option<String>,
 }
 
-/// Running agents. Dropping it kills them; [`Cluster::stop`] lets them leave.
+/// Running agents. Dropping the cluster kills them; [`Cluster::stop`] stops them gracefully.
 #[derive(Debug)]
 pub struct Cluster {
-    // Before the directory, so that they are killed before it is removed.
+    // Declared before the directory, so that the agents are killed before it is removed.
     agents: Vec<Agent>,
     directory: TempDir,
 }
 
 impl Cluster {
-    /// Writes the files of `options.agents` agents with addresses in `subnet` and starts the processes.
+    /// Writes the files for `options.agents` agents in `subnet` and starts their processes.
     ///
     /// # Errors
-    /// If a file, a port or the binary is missing. An agent that fails later is seen by [`Cluster::ready`].
+    /// Fails if a file, a port or the binary is unavailable. [`Cluster::ready`] detects later
+    /// failures.
     pub fn start(options: &Options, subnet: &Subnet) -> anyhow::Result<Self> {
         if !(1..=AGENTS_MAX).contains(&options.agents) {
-            bail!("{} agents: it takes 1 to {AGENTS_MAX}", options.agents);
+            bail!("cannot start {} agents: the range is 1 to {AGENTS_MAX}", options.agents);
         }
         let directory = tempfile::Builder::new().prefix("darter-demo-").tempdir();
         let directory = directory
@@ -127,10 +129,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Waits until every agent says that it is ready and counts all the others as members.
+    /// Waits until every agent is ready and knows all the others.
     ///
     /// # Errors
-    /// If one ends, or is not ready `within` that time.
+    /// Fails if an agent exits or is not ready `within` the given time.
     pub async fn ready(&mut self, within: Duration) -> anyhow::Result<()> {
         let end = Instant::now() + within;
         let count = self.agents.len() as u64;
@@ -154,27 +156,27 @@ impl Cluster {
         Ok(())
     }
 
-    /// The agents, in order of their names.
+    /// Returns the agents, ordered by name.
     #[must_use]
     pub fn agents(&self) -> &[Agent] {
         &self.agents
     }
 
-    /// One agent to kill or start again.
+    /// Returns an agent to kill or restart.
     pub fn agent_mut(&mut self, at: usize) -> Option<&mut Agent> {
         self.agents.get_mut(at)
     }
 
-    /// Where everything is written.
+    /// Returns the directory that holds all files.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Lets all agents leave, kills those that do not, and removes their files.
+    /// Stops all agents, kills any that do not exit, and removes their files.
     ///
     /// # Errors
-    /// If the files cannot be removed.
+    /// Fails if the files cannot be removed.
     pub async fn stop(mut self) -> io::Result<()> {
         futures_util::future::join_all(self.agents.iter_mut().map(Agent::stop)).await;
         self.directory.close()
@@ -183,11 +185,12 @@ impl Cluster {
 
 fn secret() -> anyhow::Result<String> {
     let mut bytes = [0; SECRET_BYTES];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| anyhow!("the system gives no random bytes"))?;
+    aws_lc_rs::rand::fill(&mut bytes)
+        .map_err(|_| anyhow!("the system's random number generator failed"))?;
     Ok(base64::engine::general_purpose::STANDARD.encode(bytes) + "\n")
 }
 
-/// Writes a file that was not there, with its permissions from the start.
+/// Creates a new file with the given mode.
 fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let file = std::fs::OpenOptions::new()
         .write(true)

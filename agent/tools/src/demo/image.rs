@@ -1,8 +1,8 @@
-//! An OCI image that is made, not stored: its layers come out of a keyed stream that can be read at any offset.
+//! A generated OCI image, whose layers come from a seekable keyed stream.
 //!
-//! The bytes cannot be compressed, are the same on every machine, and are not kept anywhere, so a registry of many GiB
-//! costs no memory and no disk. Not here: file systems. The layers are declared as tar archives and hold noise; nobody
-//! unpacks them.
+//! The bytes are incompressible, the same on every machine and never stored, so a registry of many
+//! GiB needs no memory or disk. The layers are declared as tar archives but contain noise, and are
+//! never unpacked.
 
 use std::fmt;
 use std::ops::Range;
@@ -16,25 +16,25 @@ use crate::client::MANIFEST_TYPE;
 
 /// Media type of an image configuration.
 pub const CONFIG_TYPE: &str = OCI_CONFIG;
-/// Media type of a layer that is not compressed.
+/// Media type of an uncompressed layer.
 pub const LAYER_TYPE: &str = OCI_LAYER;
 
-/// Bytes of the five layers of the demonstration's image: from one that fits in two pieces to one that is most of the
-/// image, as images are. They add up to 160 MiB.
+/// The sizes of the demo image's five layers, 160 MiB in total. As in real images, they range from
+/// two pieces to most of the image.
 pub const LAYER_BYTES: [u64; 5] = [300 << 10, (4096 - 300) << 10, 12 << 20, 48 << 20, 96 << 20];
 
-/// How much is made at a time while a layer's digest is computed. Large enough for the hash, small enough for a cache.
+/// The chunk size for hashing a layer: efficient for the hash, and small enough for a CPU cache.
 const HASH_STEP_BYTES: u64 = 256 << 10;
 
 /// Separates these streams from every other use of BLAKE3.
 const STREAM_CONTEXT: &str = "darter demo 2026 layer content v1";
 
-/// Where a blob's bytes come from.
+/// The source of a blob's bytes.
 #[derive(Clone)]
 enum Content {
     /// Held in memory: configurations.
     Held(Bytes),
-    /// Made when read: layers.
+    /// Generated on each read: layers.
     Stream(Box<blake3::OutputReader>),
 }
 
@@ -48,7 +48,7 @@ pub struct Blob {
 }
 
 impl Blob {
-    /// A blob of these very bytes.
+    /// Creates a blob from the given bytes.
     #[must_use]
     pub fn held(media_type: &'static str, bytes: Bytes) -> Self {
         let digest = Digest::Sha256(Sha256::digest(&bytes).into());
@@ -60,7 +60,7 @@ impl Blob {
         }
     }
 
-    /// A layer of `length` bytes, the same for the same `seed`. Takes as long as hashing it does.
+    /// Creates a layer of `length` bytes, determined by `seed`. This hashes the whole layer.
     #[must_use]
     pub fn layer(seed: u64, length: u64) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(STREAM_CONTEXT);
@@ -85,31 +85,31 @@ impl Blob {
         blob
     }
 
-    /// Its digest.
+    /// Returns the digest.
     #[must_use]
     pub fn digest(&self) -> Digest {
         self.digest
     }
 
-    /// Its media type.
+    /// Returns the media type.
     #[must_use]
     pub fn media_type(&self) -> &'static str {
         self.media_type
     }
 
-    /// Its length in bytes.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// The bytes of `range`, as far as the blob reaches.
+    /// Returns the bytes of `range`, clamped to the blob's length.
     #[must_use]
     pub fn read(&self, range: Range<u64>) -> Bytes {
         let end = range.end.min(self.length);
         let start = range.start.min(end);
         match &self.content {
-            // Held content has a length that is a usize, and neither end lies beyond it.
+            // Both ends are within the held content, whose length is a usize.
             Content::Held(bytes) => bytes.slice(start as usize..end as usize),
             Content::Stream(stream) => {
                 let mut stream = stream.clone();
@@ -140,14 +140,14 @@ pub struct Image {
 }
 
 impl Image {
-    /// The image `repository:tag` with a layer for each of `layer_bytes`; the same for the same arguments, and with
-    /// other bytes in every layer for another `seed`.
+    /// Creates the image `repository:tag` with a layer for each of `layer_bytes`. The result is
+    /// deterministic, and each `seed` gives different layers.
     ///
-    /// Hashes all of it, so call it where blocking is allowed.
+    /// This hashes the whole image, so only call it where blocking is allowed.
     #[must_use]
     pub fn new(repository: &str, tag: &str, layer_bytes: &[u64], seed: u64) -> Self {
         let layers = layer_bytes.iter().zip(0u64..);
-        // Layers of one image differ although they may be equally long.
+        // Layers of equal length must still differ.
         let layers: Vec<Blob> = layers
             .map(|(&length, at)| Blob::layer(seed.rotate_left(16) ^ at, length))
             .collect();
@@ -187,7 +187,7 @@ impl Image {
         }
     }
 
-    /// The demonstration's image, `demo/app:latest`, scaled so that its layers add up to about `size_bytes`.
+    /// Creates the demo image, `demo/app:latest`, scaled to about `size_bytes`.
     #[must_use]
     pub fn demo(size_bytes: u64) -> Self {
         Self::new("demo/app", "latest", &scaled(size_bytes), 0)
@@ -228,14 +228,14 @@ impl Image {
         std::iter::once(&self.config).chain(&self.layers)
     }
 
-    /// Bytes of all its blobs: what a node without any of it has to get.
+    /// Returns the total size of the blobs, which a cold node must download.
     #[must_use]
     pub fn blob_bytes(&self) -> u64 {
         self.blobs().map(Blob::length).sum()
     }
 }
 
-/// [`LAYER_BYTES`] in proportion, none of them empty.
+/// Scales [`LAYER_BYTES`] proportionally, keeping every layer non-empty.
 fn scaled(size_bytes: u64) -> [u64; 5] {
     let whole: u128 = LAYER_BYTES.iter().copied().map(u128::from).sum();
     LAYER_BYTES.map(|layer| {
@@ -258,7 +258,7 @@ mod tests {
         assert_ne!(image.layers()[0].digest(), image.layers()[2].digest());
         let other = Image::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 8);
         assert_ne!(image.layers()[0].digest(), other.layers()[0].digest());
-        // A change of the generator would silently change every recorded figure.
+        // Changing the generator would silently change every recorded figure.
         let first = Blob::layer(0, 1 << 20).digest().to_string();
         assert_eq!(first, FIRST_LAYER);
     }

@@ -1,6 +1,6 @@
-//! Shows how far several pulls are while they run: bars on a terminal, a line now and then elsewhere, or nothing.
+//! Shows the progress of several pulls: bars on a terminal, occasional lines elsewhere, or nothing.
 //!
-//! It writes to standard error, so that standard output holds results alone.
+//! Progress goes to stderr, so that stdout has only results.
 
 use std::cell::RefCell;
 use std::io::{IsTerminal as _, Write as _};
@@ -12,29 +12,29 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use crate::client::Transfer;
 
-/// How often the bars are drawn: often enough to look alive, too seldom to cost anything.
+/// The redraw interval: smooth enough, at negligible cost.
 const DRAW_EVERY: Duration = Duration::from_millis(100);
 
-/// Without a terminal, a line is written each time a pull has passed another such share, in percent.
+/// Without a terminal, a line is printed at each multiple of this percentage.
 const LINE_EVERY_PERCENT: u64 = 25;
 
 /// Fits 80 columns.
 const TEMPLATE: &str =
     "{prefix:10} [{bar:22}] {bytes:>11} of {total_bytes:>11}  {binary_bytes_per_sec}";
 
-/// How progress is shown.
+/// The way that progress is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Style {
-    /// A bar for each, redrawn in place.
+    /// One bar per pull, redrawn in place.
     Bars,
     /// A line for each quarter.
     Lines,
-    /// Not at all.
+    /// No output.
     Silent,
 }
 
 impl Style {
-    /// Bars if standard error is a terminal, lines if not, nothing if `quiet`.
+    /// Chooses bars if stderr is a terminal and lines otherwise, or nothing if `quiet`.
     pub(crate) fn choose(quiet: bool) -> Self {
         match (quiet, std::io::stderr().is_terminal()) {
             (true, _) => Self::Silent,
@@ -44,7 +44,7 @@ impl Style {
     }
 }
 
-/// Does `work`, and draws now and then meanwhile.
+/// Runs `work` and calls `draw` periodically.
 pub(crate) async fn during<T>(work: impl Future<Output = T>, draw: impl Fn()) -> T {
     let mut work = pin!(work);
     let mut ticks = tokio::time::interval(DRAW_EVERY);
@@ -73,13 +73,13 @@ struct Row {
 #[derive(Debug)]
 enum Shown {
     Bars(Vec<ProgressBar>),
-    /// The share, in percent, that each pull had at its last line.
+    /// Each pull's percentage at its last line.
     Lines(RefCell<Vec<u64>>),
     Silent,
 }
 
 impl Progress {
-    /// The progress of `pulls`, each with its name.
+    /// Creates a display for named `pulls`.
     pub(crate) fn new(
         style: Style,
         pulls: impl IntoIterator<Item = (String, Arc<Transfer>)>,
@@ -96,12 +96,12 @@ impl Progress {
         Self { rows, shown }
     }
 
-    /// Does `work` and shows the progress meanwhile, and once more at its end.
+    /// Runs `work` while showing progress, and draws once more at the end.
     pub(crate) async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         let done = during(work, || self.draw()).await;
         self.draw();
         if let Shown::Bars(bars) = &self.shown {
-            // They stay as they are.
+            // Leave the bars on screen.
             bars.iter().for_each(ProgressBar::abandon);
         }
         done
@@ -117,7 +117,7 @@ impl Progress {
             }
             Shown::Lines(last) => {
                 for line in self.lines(&mut last.borrow_mut()) {
-                    // Nobody reads it; the work goes on.
+                    // A closed stderr must not stop the pulls.
                     let _ = writeln!(std::io::stderr(), "{line}");
                 }
             }
@@ -125,7 +125,7 @@ impl Progress {
         }
     }
 
-    /// The lines that are due, given and updating what each pull had at its last.
+    /// Returns the lines that are due and updates `last`.
     fn lines(&self, last: &mut [u64]) -> Vec<String> {
         let due = self.rows.iter().zip(last).filter_map(|(row, last)| {
             let share = percent(row.transfer.done_bytes(), row.transfer.expected_bytes());
@@ -141,7 +141,7 @@ impl Progress {
 
 fn bars(rows: &[Row]) -> Vec<ProgressBar> {
     let all = MultiProgress::new();
-    // The template is a constant; if it were wrong the default would do.
+    // The template is a constant, so the fallback is only a safeguard.
     let style =
         ProgressStyle::with_template(TEMPLATE).unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = |row: &Row| {

@@ -1,11 +1,12 @@
-//! A small OCI registry: the pull side of the distribution API, over HTTPS or plain HTTP, with a count of every blob
-//! byte that went out.
+//! A small OCI registry that serves the pull side of the distribution API over HTTPS or HTTP, and
+//! counts every blob byte that it sends.
 //!
-//! It serves [`Image`]s that are made as they are read, so it needs neither memory nor disk for them. The demonstration
-//! runs it beside its agents; tests run it with the manners of registries that people have ([`Options`]). Not here: pushing.
+//! Its [`Image`]s are generated on read, so they need no memory or disk. The demo runs it next to
+//! its agents, and tests use [`Options`] to imitate real registries. It does not support pushes.
 //!
-//! The count is of body bytes that the connection has taken. The TLS layer and the kernel hold little (see
-//! [`SEND_BUFFER_BYTES`]), so when a client hangs up it is close to what the client read; when nobody does, it is exact.
+//! It counts the body bytes that the connection accepts. TLS and kernel buffers are small (see
+//! [`SEND_BUFFER_BYTES`]), so the count is close to what a disconnecting client read, and exact
+//! otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -39,52 +40,54 @@ use body::Pace;
 use stats::BlobCount;
 pub use stats::{BlobStats, Served, Stats};
 
-/// The kernel's send buffer per connection. Small, so that what a client never read is not counted as sent for long;
-/// large enough to keep loopback busy. Linux doubles it.
+/// The kernel send buffer per connection, which Linux doubles. It is small so that few unread bytes
+/// count as sent, but large enough to keep loopback busy.
 pub const SEND_BUFFER_BYTES: usize = 64 << 10;
 
-/// What the TLS layer may hold before it pushes back; the same reason.
+/// The TLS send buffer, which is small for the same reason.
 const TLS_BUFFER_BYTES: usize = 32 << 10;
 
-/// Connections at once. Beyond it new ones wait in the listen queue until one ends.
+/// The connection limit. Further connections wait in the listen queue.
 const CONNECTIONS_MAX: usize = 4096;
 
-/// A client that has not finished its handshake by then is cut off.
+/// The timeout for the TLS handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
-/// How long a connection may be idle between requests: longer than clients keep one, so that they close first.
+/// The idle timeout between requests. It exceeds that of clients, so that they close first.
 const IDLE_MAX: Duration = Duration::from_secs(120);
 
-/// How long the listener rests after the system refused a connection, for want of file descriptors for example.
+/// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_REST: Duration = Duration::from_millis(50);
 
-/// Requests during a rest that are remembered.
+/// The most requests to record during a rate-limit pause.
 const RESTS_MAX: usize = 4096;
 
-/// How the registry behaves. The default is a plain, open, fast one on any free port of 127.0.0.1.
+/// The registry's behaviour. The default is plain HTTP without authentication or delays, on a free
+/// port of 127.0.0.1.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Where to listen; port 0 takes a free one.
+    /// The listen address. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// HTTPS with this certificate; plain HTTP without.
+    /// The TLS configuration, or `None` for plain HTTP.
     pub tls: Option<Arc<rustls::ServerConfig>>,
-    /// Asks every request for these by HTTP basic authentication.
+    /// The credentials that every request needs, by HTTP basic authentication.
     pub credentials: Option<Credentials>,
-    /// Bytes per second for each blob, all its readers together.
+    /// The rate limit per blob in bytes per second, shared by its readers.
     pub blob_rate: Option<NonZeroU64>,
-    /// Whether `Range` is honoured; if not, the whole blob comes with 200.
+    /// Whether `Range` is honoured. Otherwise the whole blob is sent with 200.
     pub ranges: bool,
     /// Blobs that are served with one wrong byte in the middle.
     pub corrupt: BTreeSet<Digest>,
-    /// Passes before each answer begins.
+    /// A delay before every response.
     pub delay: Duration,
-    /// Passes before the answer to a GET of a blob begins, as where the registry fetches the blob first.
+    /// An additional delay before a blob GET, as if the registry had to fetch the blob first.
     pub blob_delay: Duration,
-    /// A pull-through cache: `Range` is ignored for each blob until the blob has gone out whole.
+    /// Imitates a pull-through cache: `Range` is ignored until a blob has been sent in full.
     pub cold: bool,
-    /// Where blobs are redirected to: scheme and authority of a registry that has the same images and asks for nothing.
+    /// Redirects blobs to this scheme and authority: an open registry with the same images.
     pub storage: Option<String>,
-    /// Asks for Bearer tokens, which `/token` gives to whom `credentials` let in, and which are good for so long.
+    /// Requires Bearer tokens with this lifetime. `/token` issues them to clients that match
+    /// `credentials`.
     pub token_life: Option<Duration>,
 }
 
@@ -106,7 +109,7 @@ impl Default for Options {
     }
 }
 
-/// A running registry. It stops, and cuts its connections, when dropped.
+/// A running registry. Dropping it stops it and closes its connections.
 #[derive(Debug)]
 pub struct Registry {
     address: SocketAddr,
@@ -118,7 +121,7 @@ impl Registry {
     /// Listens and serves `images`.
     ///
     /// # Errors
-    /// If the address cannot be listened on.
+    /// Fails if the address cannot be bound.
     pub async fn start(images: &[Image], options: Options) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(options.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {}", options.listen))?;
@@ -132,13 +135,13 @@ impl Registry {
         })
     }
 
-    /// Where it listens, with the port that was chosen.
+    /// Returns the bound address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What was asked and sent so far. Bytes of an answer that has just ended may be counted a moment later.
+    /// Returns the counters so far. A response that has just ended may be counted slightly later.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let blobs = self
@@ -155,12 +158,13 @@ impl Registry {
         lock(&self.shared.corrupt).insert(digest);
     }
 
-    /// Serves the blob as it is from the next request on.
+    /// Serves the blob intact from the next request on.
     pub fn heal(&self, digest: &Digest) {
         lock(&self.shared.corrupt).remove(digest);
     }
 
-    /// Answers the next GET of a blob, and those that come within `pause` of it, with 429 and `Retry-After`.
+    /// Responds with 429 and `Retry-After` to the next blob GET and all others within `pause` of
+    /// it.
     pub fn rest(&self, pause: Duration) {
         *lock(&self.shared.rest) = Rest {
             pause: Some(pause),
@@ -168,21 +172,21 @@ impl Registry {
         };
     }
 
-    /// When it was asked for blobs while it rested, the first time included.
+    /// Returns the times of the blob requests during the pause, including the first.
     #[must_use]
     pub fn asked_at_rest(&self) -> Vec<Instant> {
         lock(&self.shared.rest).asked.clone()
     }
 
-    /// Stops listening and cuts all connections.
+    /// Stops listening and closes all connections.
     pub async fn stop(self) {
         self.task.abort();
-        // Its only outcome is that it was aborted.
+        // The only possible result is the cancellation.
         let _ = self.task.await;
     }
 }
 
-/// What all connections share.
+/// The state shared by all connections.
 #[derive(Debug)]
 struct Shared {
     repositories: BTreeMap<String, Repository>,
@@ -191,21 +195,21 @@ struct Shared {
     rest: Mutex<Rest>,
     totals: stats::Totals,
     authorization: Option<String>,
-    /// Tokens say how long after it they were made.
+    /// The reference point for token ages.
     started: Instant,
     options: Options,
 }
 
-/// A registry that wants to be left alone.
+/// The state of a rate-limit pause.
 #[derive(Debug, Default)]
 struct Rest {
     pause: Option<Duration>,
-    /// When it was asked.
+    /// The times of the requests during the pause.
     asked: Vec<Instant>,
 }
 
 impl Rest {
-    /// How long it still rests, where it is asked now.
+    /// Records a request and returns the remaining pause, if any.
     fn left(&mut self, now: Instant) -> Option<Duration> {
         let pause = self.pause?;
         let until = *self.asked.first().unwrap_or(&now) + pause;
@@ -219,7 +223,7 @@ impl Rest {
     }
 }
 
-/// One repository's names for what it holds.
+/// The contents of one repository.
 #[derive(Debug, Default)]
 struct Repository {
     tags: BTreeMap<String, Digest>,
@@ -227,13 +231,13 @@ struct Repository {
     blobs: BTreeSet<Digest>,
 }
 
-/// A blob, whichever repositories it is in, with its count and its rate.
+/// A blob with its counters and rate limit, shared between repositories.
 #[derive(Debug)]
 struct ServedBlob {
     blob: Blob,
     count: BlobCount,
     pace: Option<Arc<Pace>>,
-    /// Whether it has gone out whole.
+    /// Whether the blob has been sent in full.
     warm: Arc<AtomicBool>,
 }
 
@@ -277,7 +281,7 @@ impl Shared {
     }
 }
 
-/// Takes connections until it is dropped, which cuts them all.
+/// Accepts connections. Dropping the future closes them all.
 async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     let mut connections = JoinSet::new();
     loop {
@@ -287,7 +291,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
                     connections.spawn(serve(stream, Arc::clone(&shared)));
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the demonstration's registry could not take a connection");
+                    tracing::debug!(%error, "the demo registry could not accept a connection");
                     tokio::time::sleep(ACCEPT_REST).await;
                 }
             },
@@ -296,13 +300,13 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     }
 }
 
-/// One connection. Its errors are the client's: it hung up, or does not speak TLS.
+/// Serves one connection. Errors are the client's: it disconnected or does not speak TLS.
 async fn serve(stream: TcpStream, shared: Arc<Shared>) {
     let prepared = stream
         .set_nodelay(true)
         .and_then(|()| socket2::SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER_BYTES));
     if let Err(error) = prepared {
-        tracing::debug!(%error, "a connection of the demonstration's registry could not be set up");
+        tracing::debug!(%error, "a connection of the demo registry could not be set up");
         return;
     }
     let Some(tls) = shared.options.tls.clone() else {
@@ -315,9 +319,9 @@ async fn serve(stream: TcpStream, shared: Arc<Shared>) {
             answer(stream, shared).await;
         }
         Ok(Err(error)) => {
-            tracing::debug!(%error, "a handshake with the demonstration's registry failed")
+            tracing::debug!(%error, "a handshake with the demo registry failed")
         }
-        Err(_) => tracing::debug!("a handshake with the demonstration's registry took too long"),
+        Err(_) => tracing::debug!("a handshake with the demo registry took too long"),
     }
 }
 
@@ -333,13 +337,13 @@ async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + Send, shared: Arc<
         }
     });
     let served = hyper::server::conn::http1::Builder::new()
-        // Only with queued buffers does a chunk learn when the connection takes its bytes.
+        // A chunk only learns that its bytes were written if buffers are queued rather than copied.
         .writev(true)
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_MAX)
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {
-        tracing::debug!(%error, "a connection to the demonstration's registry ended early");
+        tracing::debug!(%error, "a connection to the demo registry ended early");
     }
 }

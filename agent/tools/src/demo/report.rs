@@ -1,6 +1,6 @@
-//! What a demonstration found: who got how much from where, and whether all is as it should be.
+//! The demo's results: each agent's bytes by source, and the checks on them.
 //!
-//! Sums and judgements alone; it asks nobody anything. The text is for people, the JSON object is a contract.
+//! This module does no I/O. The text is for people, and the JSON object is a stable interface.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,32 +11,33 @@ use serde::Serialize;
 
 use super::table::Table;
 
-/// The most that the registry may send, as a multiple of the image. The design's figure for cold nodes.
+/// The most that the registry may send, as a multiple of the image. This is the design target for
+/// cold nodes.
 const REGISTRY_OVER_IMAGE_MAX: f64 = 1.02;
 
-/// The most that was on its way when an answer was cut: sent by the registry, read by nobody. The registry's buffers
-/// hold less than 200 KiB, the agent's receive buffer is small too.
+/// The most bytes that an aborted response can leave sent but unread. The registry's buffers hold
+/// less than 200 KiB, and the agent's receive buffer is small too.
 const CUT_BYTES_MAX: u64 = 1 << 20;
 
-/// One agent's part.
+/// The results of one agent.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct AgentReport {
     pub(super) name: String,
     /// Blob bytes that it read from the registry, by its own count.
     pub(super) registry_bytes: u64,
-    /// Blob bytes that it got from each peer, by the peer's name.
+    /// Blob bytes received from each peer, by name.
     pub(super) peer_bytes: BTreeMap<String, u64>,
-    /// The pull through it while nobody had the image.
+    /// The first pull, with all caches empty.
     pub(super) cold: Outcome,
-    /// The pull through it afterwards.
+    /// The second pull.
     pub(super) warm: Outcome,
 }
 
-/// How a pull ended.
+/// The result of a pull.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Outcome {
     pub(super) elapsed: Duration,
-    /// Why not everything arrived and matched, with all causes.
+    /// The error and its causes, if the pull failed.
     pub(super) failure: Option<String>,
 }
 
@@ -50,7 +51,7 @@ impl Outcome {
     }
 }
 
-/// The whole demonstration. Its text is the table.
+/// The results of the demo, displayed as a table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Report {
     /// The agents, in order of their names.
@@ -59,13 +60,13 @@ pub(super) struct Report {
     pub(super) image_bytes: u64,
     /// Blob body bytes that the registry sent during the cold pulls, by its own count.
     pub(super) registry_bytes: u64,
-    /// Answers of those that were cut before their end, after which the two counts cannot be equal.
+    /// The number of those responses that were aborted, which makes the two counts differ.
     pub(super) registry_cuts: u64,
     /// Blob body bytes that the registry sent during the warm pulls, by its own count.
     pub(super) warm_registry_bytes: u64,
 }
 
-/// The contract of `--json`.
+/// The stable format of `--json`.
 #[derive(Serialize)]
 struct Json<'a> {
     agents: Vec<JsonAgent<'a>>,
@@ -91,14 +92,14 @@ impl AgentReport {
         self.peer_bytes.values().sum()
     }
 
-    /// Whether both pulls through it went well.
+    /// Returns whether both pulls succeeded.
     fn ok(&self) -> bool {
         self.cold.failure.is_none() && self.warm.failure.is_none()
     }
 }
 
 impl Report {
-    /// What the agents together say they read from the registry.
+    /// Returns the total that the agents report reading from the registry.
     fn agents_registry_bytes(&self) -> u64 {
         self.agents.iter().map(|agent| agent.registry_bytes).sum()
     }
@@ -108,7 +109,8 @@ impl Report {
         self.registry_bytes as f64 / self.image_bytes.max(1) as f64
     }
 
-    /// Whether the registry sent what the agents read: the same to the byte, unless answers were cut.
+    /// Returns whether the registry sent exactly what the agents read, allowing for aborted
+    /// responses.
     fn counts_agree(&self) -> bool {
         let lost = self
             .registry_bytes
@@ -116,12 +118,12 @@ impl Report {
         lost.is_some_and(|lost| lost <= self.registry_cuts.saturating_mul(CUT_BYTES_MAX))
     }
 
-    /// Whether nothing is wrong.
+    /// Returns whether all checks passed.
     pub(super) fn ok(&self) -> bool {
         self.problems().is_empty()
     }
 
-    /// Everything that is wrong, a sentence each.
+    /// Returns a sentence for each failed check.
     pub(super) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         for agent in &self.agents {
@@ -155,7 +157,7 @@ impl Report {
         problems
     }
 
-    /// The object that `--json` ends with, on one line.
+    /// Returns the `--json` object on one line.
     pub(super) fn json(&self) -> String {
         let agents = self.agents.iter().map(|agent| JsonAgent {
             name: &agent.name,
@@ -168,16 +170,16 @@ impl Report {
             agents: agents.collect(),
             image_bytes: self.image_bytes,
             registry_bytes: self.registry_bytes,
-            // Not rounded: whoever compares it with the bound must come to the same conclusion as `ok`.
+            // Not rounded, so that comparing it with the bound agrees with `ok`.
             registry_over_image: self.registry_over_image(),
             warm_registry_bytes: self.warm_registry_bytes,
             ok: self.ok(),
         };
-        // Plain numbers, texts and a list cannot fail to become JSON.
+        // Numbers, strings and lists always serialize.
         serde_json::to_string(&json).unwrap_or_default()
     }
 
-    /// What it comes to, for people.
+    /// Returns the one-line summary.
     fn sentence(&self) -> String {
         let nodes = self.agents.len();
         let copies = self.registry_over_image();
@@ -188,11 +190,12 @@ impl Report {
         };
         let pulled = Size(self.image_bytes.saturating_mul(nodes as u64));
         format!(
-            "{nodes} nodes pulled {pulled}. The registry sent the image {copies}, not {nodes} times."
+            "{nodes} nodes pulled {pulled}. The registry sent the image {copies}, not {nodes} \
+             times."
         )
     }
 
-    /// With a column for each peer, or one for all of them.
+    /// Builds the table, with a column per peer or one for all peers.
     fn table(&self, single: bool) -> Table {
         let mut head = vec!["got from".to_owned(), "registry".to_owned()];
         if single {
@@ -327,7 +330,7 @@ mod tests {
     fn everything_that_is_wrong_is_said() {
         assert!(problems(|_| {}).is_empty());
         assert_eq!(problems(|report| report.registry_bytes = 305).len(), 1);
-        // 307 / 300 is more than allowed, and not what the agents say either.
+        // 307 / 300 exceeds the bound and also differs from the agents' count.
         assert_eq!(problems(|report| report.registry_bytes = 307).len(), 2);
         assert_eq!(problems(|report| report.warm_registry_bytes = 1).len(), 1);
         let failed = || Outcome {
@@ -371,9 +374,18 @@ mod tests {
         let value: serde_json::Value = serde_json::from_str(&json).unwrap();
         let expected = serde_json::json!({
             "agents": [
-                {"name": "agent-1", "registry_bytes": 101, "peer_bytes": 250, "seconds": 1.235, "ok": true},
-                {"name": "agent-2", "registry_bytes": 102, "peer_bytes": 200, "seconds": 1.236, "ok": true},
-                {"name": "agent-3", "registry_bytes": 103, "peer_bytes": 150, "seconds": 1.237, "ok": true},
+                {
+                    "name": "agent-1", "registry_bytes": 101, "peer_bytes": 250, "seconds": 1.235,
+                    "ok": true
+                },
+                {
+                    "name": "agent-2", "registry_bytes": 102, "peer_bytes": 200, "seconds": 1.236,
+                    "ok": true
+                },
+                {
+                    "name": "agent-3", "registry_bytes": 103, "peer_bytes": 150, "seconds": 1.237,
+                    "ok": true
+                },
             ],
             "image_bytes": 300,
             "registry_bytes": 306,

@@ -1,14 +1,14 @@
-//! A table of texts, its first column to the left and all others to the right.
+//! A text table with a left-aligned first column and right-aligned others.
 
 use std::fmt;
 
-/// Letters in a line of a terminal.
+/// The width of a terminal.
 pub(super) const LINE_MAX: usize = 80;
 
-/// Between two columns.
+/// The gap between columns.
 const GAP: &str = "  ";
 
-/// Rows of as many cells each, the first of which has the columns' names.
+/// Rows of equal length. The first row is the header.
 pub(super) struct Table(pub(super) Vec<Vec<String>>);
 
 impl Table {
@@ -23,7 +23,7 @@ impl Table {
         (0..self.0.first().map_or(0, Vec::len)).map(width).collect()
     }
 
-    /// Whether its lines fit a terminal.
+    /// Returns whether the table fits a terminal.
     pub(super) fn fits(&self) -> bool {
         let widths = self.widths();
         widths.iter().sum::<usize>() + GAP.len() * widths.len().saturating_sub(1) <= LINE_MAX

@@ -1,4 +1,4 @@
-//! The two ways to ask for a file: through the agent, and at its source.
+//! Requests a file through the agent or from its source.
 
 use std::time::Duration;
 
@@ -16,22 +16,25 @@ use super::options::Options;
 use super::output::OutputError;
 use crate::client::ask_proxy;
 
-/// How long the agent's answer may take to begin. It asks the source first, which may be far away.
+/// The timeout for the agent's response headers. The agent first contacts the source, which may be
+/// far away.
 const AGENT_HEAD_MAX: Duration = Duration::from_secs(10);
 
-/// How long it may pause then. An agent goes to the source itself after less than a second without peers.
+/// The timeout for a stalled agent. Without peers, an agent falls back to the source in under a
+/// second.
 const AGENT_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// How long a source may pause. Nobody else can help then, so this is longer.
+/// The timeout for a stalled source. It is longer, because there is no further fallback.
 const SOURCE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// What an agent says behind a host's name if it does not connect there, though its users may (`proxy::respond`).
+/// The end of an agent's error for a host that it refuses to dial, although its users may
+/// (`proxy::respond`).
 const NO_WAY: &[u8] = b" did not answer\n";
 
-/// More than a host's name with these words.
+/// An upper bound for a host name plus that text.
 const NO_WAY_BYTES_MAX: usize = 1024;
 
-/// Whom to ask.
+/// The target of a request.
 #[derive(Clone, Copy)]
 pub(super) enum Way<'a> {
     /// The agent at this address.
@@ -40,24 +43,24 @@ pub(super) enum Way<'a> {
     Source(&'a Upstream),
 }
 
-/// Why an answer did not bring the rest of a file. What has come is kept.
+/// The reason that a response did not complete the file. The bytes received so far are kept.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Trouble {
-    /// There is no answer, or it stops or is too slow; the text is a sentence.
+    /// The response is missing, stalled or too slow. The text is a full message.
     #[error("{0}")]
     Broken(String),
-    /// The answer is no file.
+    /// The response has an error status.
     #[error("{who} answered {status}")]
     Status {
         who: String,
         status: StatusCode,
-        /// Whether the source has said so, whoever has passed it on.
+        /// Whether the status came from the source, directly or through the agent.
         by_source: bool,
     },
-    /// The file is another one than before.
+    /// The file's version has changed.
     #[error("the file has changed at its source")]
     Changed,
-    /// The disk's fault, not the network's.
+    /// A disk error rather than a network error.
     #[error(transparent)]
     Output(#[from] OutputError),
 }
@@ -69,7 +72,7 @@ impl Trouble {
 }
 
 impl Way<'_> {
-    /// Who is asked, for messages.
+    /// Returns the target's name for messages.
     pub(super) fn who(self, url: &Uri) -> String {
         match self {
             Self::Agent(_) => "the agent".to_owned(),
@@ -77,7 +80,7 @@ impl Way<'_> {
         }
     }
 
-    /// Why an answer is no file.
+    /// Converts an error response.
     pub(super) async fn refusal(self, url: &Uri, answer: Response<Incoming>) -> Trouble {
         let status = answer.status();
         let by_source = matches!(self, Self::Source(_)) || is_passed_on(answer).await;
@@ -92,7 +95,7 @@ impl Way<'_> {
         }
     }
 
-    /// How long an answer may pause.
+    /// Returns the timeout for a stalled response.
     pub(super) fn pause_max(self) -> Duration {
         match self {
             Self::Agent(_) => AGENT_PAUSE_MAX,
@@ -100,7 +103,7 @@ impl Way<'_> {
         }
     }
 
-    /// Asks for the file.
+    /// Requests the file.
     pub(super) async fn ask(
         self,
         url: &Uri,
@@ -133,10 +136,12 @@ fn source(url: &Uri) -> String {
     url.host().unwrap_or("the source").to_owned()
 }
 
-/// Whether an agent has passed on what the source refuses with. The source is not asked again then: a wrong password counts each time
-/// towards the lock of an account, and a question too many towards a longer ban.
+/// Returns whether the agent relayed a refusal from the source. The source is then not tried
+/// directly: each wrong password counts towards an account lockout, and each extra request towards
+/// a longer ban.
 ///
-/// Other refusals may be the agent's own, or of a source that it alone sees under this name, and asking again does no harm.
+/// Other refusals may be the agent's own, or come from a host that only the agent resolves that
+/// way. Retrying those is harmless.
 async fn is_passed_on(answer: Response<Incoming>) -> bool {
     match answer.status() {
         StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => true,
@@ -153,7 +158,7 @@ async fn is_passed_on(answer: Response<Incoming>) -> bool {
     }
 }
 
-/// What the agent is told of the file.
+/// Returns the header that identifies the file to the agent.
 fn mark(options: &Options) -> Option<HeaderValue> {
     let mut form = form_urlencoded::Serializer::new(String::new());
     for (name, value) in [
@@ -170,7 +175,8 @@ fn mark(options: &Options) -> Option<HeaderValue> {
     form.finish().try_into().ok()
 }
 
-/// Why a source gave no answer, for a person. The agent's own words speak of its configuration.
+/// Describes a source failure for this command's user. The default messages refer to the agent's
+/// configuration.
 pub(super) fn explain(error: &OriginError) -> String {
     let OriginError::Unreachable(error) = error else {
         return chain(error);
@@ -182,7 +188,7 @@ pub(super) fn explain(error: &OriginError) -> String {
             )
         }
         UpstreamError::Dial(DialError::Plain { host, .. }) => {
-            format!("{host} speaks HTTP, not HTTPS: ask for http://")
+            format!("{host} speaks HTTP, not HTTPS: use http://")
         }
         UpstreamError::Dial(DialError::Refused { host, reason }) => {
             format!("{host} is {reason}; nothing is fetched from there")
@@ -193,7 +199,7 @@ pub(super) fn explain(error: &OriginError) -> String {
             reason,
         }) => {
             format!(
-                "no way to {host} through the proxy {proxy}, which the environment names: {}",
+                "cannot reach {host} through the proxy {proxy} from the environment: {}",
                 chain(reason)
             )
         }

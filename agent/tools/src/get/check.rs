@@ -1,4 +1,4 @@
-//! What a file has to hash to.
+//! Verifies a file's hashes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,20 +9,20 @@ use sha2::digest::DynDigest;
 
 use crate::client::{hasher, hex};
 
-/// What a caller expects of a file.
+/// An expected hash of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
     /// SHA-256 or SHA-512.
     Digest(Digest),
-    /// MD5, which old scripts have. It finds accidents, not forgeries.
+    /// MD5, for old scripts. It detects corruption but not tampering.
     Md5([u8; 16]),
 }
 
 impl Expected {
-    /// Reads `sha256:HEX`, or the bare digits that `sha256sum` and `sha512sum` print.
+    /// Parses `sha256:HEX`, or the bare digits that `sha256sum` and `sha512sum` print.
     ///
     /// # Errors
-    /// Says what is wrong, for the caller.
+    /// Returns a message for the user if the text is invalid.
     pub(super) fn digest(text: &str) -> Result<Self, String> {
         let text = text.trim().to_ascii_lowercase();
         let named = match text.len() {
@@ -35,10 +35,10 @@ impl Expected {
             .map_err(|error| format!("{error}, as in sha256:HEX"))
     }
 
-    /// Reads what `md5sum` prints.
+    /// Parses the digits that `md5sum` prints.
     ///
     /// # Errors
-    /// Says what is wrong, for the caller.
+    /// Returns a message for the user if the text is invalid.
     pub(super) fn md5(text: &str) -> Result<Self, String> {
         let digits = text.trim();
         let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
@@ -66,7 +66,7 @@ impl fmt::Display for Expected {
     }
 }
 
-/// A file that hashes to something else.
+/// A file whose hash differs from the expected one.
 #[derive(Debug, thiserror::Error)]
 #[error("the file is not the right one: it has {got}, not {expected}")]
 pub(crate) struct Mismatch {
@@ -95,13 +95,13 @@ impl Check {
         }
     }
 
-    /// Begins again with the first byte.
+    /// Restarts from the first byte.
     pub(super) fn restart(&mut self) {
         self.running.iter_mut().for_each(|(_, hash)| hash.reset());
         self.hashed = 0;
     }
 
-    /// Whether the first `position` bytes have been hashed, or need not be.
+    /// Returns whether exactly `position` bytes have been hashed, or no hash is needed.
     pub(super) fn is_at(&self, position: u64) -> bool {
         self.running.is_empty() || self.hashed == position
     }
@@ -113,7 +113,7 @@ impl Check {
             .for_each(|(_, hash)| hash.update(bytes));
     }
 
-    /// Whether the bytes are the right ones.
+    /// Compares the hashes with the expected ones.
     pub(super) fn verify(&mut self) -> Result<(), Mismatch> {
         for (expected, hash) in &mut self.running {
             let (name, value) = expected.parts();

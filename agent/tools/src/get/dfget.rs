@@ -1,7 +1,7 @@
-//! The same program called `dfget`: what the scripts of Dragonfly v1's users call, and read.
+//! The `dfget` mode, for scripts written for Dragonfly v1.
 //!
-//! Flags, configuration, lines on standard output and exit codes are v1's. What spoke of supernodes, or of serving peers from
-//! this very process, is taken and has no meaning: the agent does that.
+//! Flags, configuration, stdout lines and exit codes match v1. Options for supernodes and for
+//! serving peers are accepted but ignored, because the agent does that work.
 
 mod log;
 
@@ -26,38 +26,44 @@ use super::{Call, Ended, bounded, home, target, warnings};
 use crate::demo::progress::Style;
 use log::{Level, Log};
 
-/// The name under which the program is this one.
+/// The program name that selects this mode.
 pub const NAME: &str = "dfget";
 
-/// v1's rate for one file unless it is told another.
+/// v1's default rate limit for one file.
 const LOCAL_LIMIT: u64 = 20 << 20;
 
-/// v1's slowest useful rate.
+/// v1's default minimum rate.
 const MIN_RATE: u64 = 64 << 10;
 
-/// Ports that v1 let its peer server have; 0 chose one.
+/// The ports that v1 allowed for its peer server. 0 picked one.
 const PORTS: std::ops::RangeInclusive<i64> = 15_000..=65_000;
 
-/// What a failure adds to its reason where the source is not asked.
+/// Added to the reason code if falling back to the source was not allowed.
 const FORBIDDEN: u32 = 1000;
 
-/// Gets a file through this machine's agent, or from its source: Dragonfly v1's dfget, as darter does it.
+/// Download a file through the local agent or from its source. Compatible with Dragonfly v1's
+/// dfget.
 #[derive(Debug, Parser)]
-#[command(name = NAME, version, disable_help_subcommand = true, args_conflicts_with_subcommands = true)]
+#[command(
+    name = NAME,
+    version,
+    disable_help_subcommand = true,
+    args_conflicts_with_subcommands = true
+)]
 #[command(subcommand_negates_reqs = true)]
 pub struct Dfget {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The file: an http or https URL.
+    /// The http or https URL of the file.
     #[arg(short, long, value_name = "URL", required = true)]
     url: Option<Source>,
     #[command(flatten)]
     options: Options,
-    /// p2p, cdn (the same), or source: past the agent.
+    /// p2p, cdn (the same), or source to bypass the agent.
     #[arg(short, long, value_enum, default_value_t = Pattern::P2p, hide_default_value = true)]
     #[arg(hide_possible_values = true)]
     pattern: Pattern,
-    /// Who calls, for the log and the source's.
+    /// The caller's name, for the log and the User-Agent.
     #[arg(
         long,
         value_name = "NAME",
@@ -66,7 +72,14 @@ pub struct Dfget {
     )]
     callsystem: String,
     /// Show a progress bar.
-    #[arg(short = 'b', long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(
+        short = 'b',
+        long,
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
     #[arg(
         default_value_t = false,
         hide_default_value = true,
@@ -74,8 +87,14 @@ pub struct Dfget {
         value_name = "BOOL"
     )]
     showbar: bool,
-    /// Write the log to standard output as well.
-    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    /// Also write the log to standard output.
+    #[arg(
+        long,
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
     #[arg(
         default_value_t = false,
         hide_default_value = true,
@@ -83,8 +102,14 @@ pub struct Dfget {
         value_name = "BOOL"
     )]
     console: bool,
-    /// Log more.
-    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    /// Enable debug logging.
+    #[arg(
+        long,
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
     #[arg(
         default_value_t = false,
         hide_default_value = true,
@@ -96,30 +121,43 @@ pub struct Dfget {
     unused: Unused,
 }
 
-/// What v1 had and this program has no use for. It is read, so that scripts run and mistakes show.
+/// v1 options without effect. They are still parsed, so that scripts run and typos are caught.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Taken without effect: the agent finds and serves peers")]
+#[command(next_help_heading = "Accepted but ignored (the agent finds and serves peers)")]
 struct Unused {
     /// Supernodes.
     #[arg(short, long, value_name = "HOST,...")]
     node: Vec<String>,
-    /// Where peers are served.
+    /// The address for serving peers.
     #[arg(long, value_name = "ADDRESS")]
     ip: Option<std::net::IpAddr>,
-    /// Where peers are served: 15000 to 65000.
-    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true, value_parser = port)]
+    /// The port for serving peers: 15000 to 65000.
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = 0,
+        hide_default_value = true,
+        value_parser = port
+    )]
     port: i64,
-    /// How long a file is served.
+    /// How long to serve a file.
     #[arg(long, value_name = "TIME", value_parser = quantity::duration)]
     expiretime: Option<Duration>,
-    /// How long peers are served.
+    /// How long to serve peers.
     #[arg(long, value_name = "TIME", value_parser = quantity::duration)]
     alivetime: Option<Duration>,
-    /// How many pieces wait for the disk.
+    /// The length of the disk write queue.
     #[arg(long, value_name = "N")]
     clientqueue: Option<u32>,
-    /// Who calls is dfdaemon.
-    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    /// The caller is dfdaemon.
+    #[arg(
+        long,
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_name = "BOOL"
+    )]
     #[arg(hide_possible_values = true)]
     dfdaemon: Option<bool>,
 }
@@ -128,7 +166,7 @@ struct Unused {
 enum Command {
     /// Print the version.
     Version,
-    /// Served peers with v1. The agent does.
+    /// Not supported: the agent serves peers.
     #[command(disable_help_flag = true)]
     Server {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
@@ -148,10 +186,10 @@ fn port(text: &str) -> Result<i64, String> {
         .parse()
         .ok()
         .filter(|port| *port == 0 || PORTS.contains(port));
-    port.ok_or_else(|| format!("a port is between {} and {}", PORTS.start(), PORTS.end()))
+    port.ok_or_else(|| format!("the port must be between {} and {}", PORTS.start(), PORTS.end()))
 }
 
-/// v1's codes. The system keeps the last eight bits of them: 76 to 80.
+/// v1's exit codes. The system keeps only the low eight bits: 76 to 80.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Code {
     Server = 1100,
@@ -166,7 +204,7 @@ impl Code {
     }
 }
 
-/// Why the file came from its source, in v1's numbers.
+/// Returns v1's code for the reason that the source was used.
 fn reason(straight: Option<Straight>) -> u32 {
     match straight {
         None => 0,
@@ -179,7 +217,7 @@ fn reason(straight: Option<Straight>) -> u32 {
     }
 }
 
-/// A call that failed: code, reason and message.
+/// A failed call: its code, reason and message.
 #[derive(Debug)]
 struct Failed(Code, u32, String);
 
@@ -197,19 +235,20 @@ impl From<&Failure> for Failed {
 }
 
 impl Dfget {
-    /// Reads the command line. Help and mistakes are printed, and have their exit code: 1 for a mistake, as with v1.
+    /// Parses the command line, printing help or usage errors. As in v1, a usage error exits with
+    /// 1.
     ///
     /// # Errors
-    /// The exit code of a call that ends here.
+    /// Returns the exit code if the program should end here.
     pub fn read(args: impl IntoIterator<Item = OsString>) -> Result<Self, ExitCode> {
         Self::try_parse_from(args).map_err(|error| {
-            // There is nobody to tell that there is nobody to tell.
+            // A failure to print cannot be reported.
             let _ = error.print();
             ExitCode::from(u8::from(error.use_stderr()))
         })
     }
 
-    /// Takes from the configuration what the command line leaves open.
+    /// Fills unset options from the configuration file.
     fn complete(&mut self, file: File) {
         let options = &mut self.options;
         options.locallimit = options
@@ -221,7 +260,7 @@ impl Dfget {
         options.home = options.home.take().or(file.work_home);
     }
 
-    /// Does what was asked for.
+    /// Runs the command.
     pub fn run(mut self) -> LocalBoxFuture<'static, ExitCode> {
         Box::pin(async move {
             match self.command {
@@ -237,7 +276,7 @@ impl Dfget {
             let (file, notes) = File::load();
             self.complete(file);
             let Some(source) = self.url.take() else {
-                return terminal::fail("say which file, with -u URL");
+                return terminal::fail("no URL given: use -u URL");
             };
             let home = match home(&self.options) {
                 Ok(home) => home,
@@ -280,7 +319,8 @@ impl Dfget {
                         .total()
                         .map_or_else(|| "-1".to_owned(), |length| length.to_string());
                     let line = format!(
-                        "download FAIL({number}) cost:{seconds:.3}s length:{length} reason:{reason} error:{message}"
+                        "download FAIL({number}) cost:{seconds:.3}s length:{length} \
+                         reason:{reason} error:{message}"
                     );
                     (line, code.exit())
                 }
@@ -291,7 +331,7 @@ impl Dfget {
         })
     }
 
-    /// Gets the file: its length, and the reason why it did not come through the agent alone.
+    /// Downloads the file. Returns its length and v1's reason code for using the source.
     async fn download(
         &self,
         source: &Source,
@@ -335,7 +375,8 @@ impl Dfget {
                     say(format_args!("start download by dragonfly..."));
                 }
                 Event::Left(Straight::Broken | Straight::Wrong, trouble) => say(format_args!(
-                    "failed to download by dragonfly: {trouble}, and start try to download from source"
+                    "failed to download by dragonfly: {trouble}, and start try to download from \
+                     source"
                 )),
                 Event::Source => say(format_args!(
                     "start download {name} from the source station"
@@ -356,7 +397,7 @@ impl Dfget {
         }
     }
 
-    /// The address that v1 would have served peers at.
+    /// Returns the address at which v1 would have served peers.
     fn ip(&self) -> std::net::IpAddr {
         self.unused
             .ip
@@ -364,12 +405,12 @@ impl Dfget {
     }
 }
 
-/// Writes a line to standard output, which scripts read while it grows.
+/// Prints a line immediately, because scripts read stdout as it grows.
 fn say(line: fmt::Arguments<'_>) {
     let _ = terminal::print(&line.to_string());
 }
 
-/// What v1 called one call: process and time.
+/// Returns v1's identifier for a call: the process ID and the time.
 fn sign() -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -382,7 +423,7 @@ fn sign() -> String {
     )
 }
 
-/// Whether the program was called by this name.
+/// Returns whether the program was invoked as `dfget`.
 #[must_use]
 pub fn is_called(program: Option<&OsString>) -> bool {
     program
@@ -390,7 +431,7 @@ pub fn is_called(program: Option<&OsString>) -> bool {
         .is_some_and(|name| name == NAME)
 }
 
-/// Where v1 kept what it wrote of itself.
+/// Returns the path of v1's log.
 fn log_file(home: &Path) -> PathBuf {
     home.join("logs").join("dfclient.log")
 }

@@ -1,5 +1,5 @@
-//! Headers that a caller gives. Each user of a machine can read the command lines of the others, so they come from files and
-//! variables as well.
+//! The user's headers. Command lines are visible to all local users, so headers can also come from
+//! files and variables.
 
 use std::fs;
 use std::io;
@@ -8,10 +8,10 @@ use http::header::{
     CONNECTION, CONTENT_LENGTH, HeaderName, HeaderValue, IF_RANGE, RANGE, TRANSFER_ENCODING,
 };
 
-/// A header of the caller's own.
+/// A user-supplied header.
 pub(super) type Header = (HeaderName, HeaderValue);
 
-/// Headers that say how a file is asked for, which is not the caller's matter: he gets the whole file.
+/// Headers that the transfer controls, because it always downloads the whole file.
 const OWN: [HeaderName; 5] = [
     RANGE,
     IF_RANGE,
@@ -20,7 +20,7 @@ const OWN: [HeaderName; 5] = [
     CONNECTION,
 ];
 
-/// Reads `NAME: VALUE`, or, as curl has it, `@FILE` with one header a line. `@-` is standard input.
+/// Parses `NAME: VALUE`, or curl's `@FILE` with one header per line. `@-` is standard input.
 pub(super) fn given(text: &str) -> Result<Vec<Header>, String> {
     let Some(file) = text.strip_prefix('@') else {
         return Ok(vec![header(text)?]);
@@ -33,9 +33,9 @@ pub(super) fn given(text: &str) -> Result<Vec<Header>, String> {
     lines(&read.map_err(|error| format!("it cannot be read: {error}"))?)
 }
 
-/// Reads an environment variable with one header a line.
+/// Reads an environment variable with one header per line.
 pub(super) fn of_variable(name: &str) -> Result<Vec<Header>, String> {
-    lines(&std::env::var(name).map_err(|_| "there is no such variable, or it is no text")?)
+    lines(&std::env::var(name).map_err(|_| "there is no such variable, or it is not UTF-8")?)
 }
 
 fn lines(text: &str) -> Result<Vec<Header>, String> {
@@ -43,7 +43,7 @@ fn lines(text: &str) -> Result<Vec<Header>, String> {
         .lines()
         .enumerate()
         .filter(|(_, line)| !line.trim().is_empty());
-    // What the line says may be a secret.
+    // Do not quote the line, which may be a secret.
     lines
         .map(|(at, line)| header(line).map_err(|error| format!("line {}: {error}", at + 1)))
         .collect()
@@ -52,19 +52,19 @@ fn lines(text: &str) -> Result<Vec<Header>, String> {
 fn header(text: &str) -> Result<Header, String> {
     let (name, value) = text
         .split_once(':')
-        .ok_or("a header is written as in 'Accept: text/plain'")?;
+        .ok_or("expected a header such as 'Accept: text/plain'")?;
     let name: HeaderName = name
         .trim()
         .parse()
-        .map_err(|_| "that is no name of a header")?;
+        .map_err(|_| "invalid header name")?;
     if OWN.contains(&name) {
         return Err(format!(
-            "{name} cannot be set: the whole file is fetched, and gone on with where it broke off"
+            "{name} cannot be set: darter always fetches the whole file and resumes by itself"
         ));
     }
     let mut value = HeaderValue::from_str(value.trim())
-        .map_err(|_| "the value has characters that no header has")?;
-    // It may be a credential, which nothing prints.
+        .map_err(|_| "invalid characters in the header value")?;
+    // The value may be a credential, so keep it out of all output.
     value.set_sensitive(true);
     Ok((name, value))
 }

@@ -1,6 +1,6 @@
-//! Gets all that a web server's index of a folder leads to, and nothing beside it.
+//! Downloads everything below a web server's directory index.
 //!
-//! A file that is there already, with the source's length and date, is not fetched again.
+//! An existing file with the source's length and date is skipped.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -26,37 +26,37 @@ use super::progress::Meter;
 use super::{Call, EXIT_STOPPED, Ended, bounded, name, show};
 use crate::demo::progress::Style;
 
-/// Files and folders that are fetched of one index. Past it nothing more is, and the call fails.
+/// The most files and directories per call. Exceeding it fails the call.
 const LINKS_MAX: usize = 100_000;
 
-/// Folders inside of each other. Deeper ones are refused: an index that links to itself by another name has no end.
+/// The deepest allowed nesting. An index that links to itself under another name would never end.
 const DEPTH_MAX: usize = 16;
 
-/// Bytes of one index; 100,000 names take 10 MiB.
+/// The size limit for one index. 100,000 names take 10 MiB.
 const INDEX_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// How long an index may take.
+/// The timeout for one index.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The target of a link, in any quotes or none.
+/// Matches a link's target, with or without quotes.
 static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
     Regex::new(r#"(?is)<a\s[^>]*?href\s*=\s*(?:"([^"]*)"|'([^']*)'|([^\s"'>]+))"#).ok()
 });
 
-/// What an index leads to.
+/// An entry of an index.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Link {
     url: Url,
-    /// Below the output folder. Each part is a name.
+    /// The path relative to the output directory. Each component is a plain name.
     path: PathBuf,
     is_folder: bool,
 }
 
-/// How many files there were.
+/// The number of files, by outcome.
 #[derive(Default)]
 pub(super) struct Count {
     pub(super) fetched: usize,
-    /// Those that were here.
+    /// Files that were already present.
     pub(super) same: usize,
     pub(super) failed: usize,
 }
@@ -79,7 +79,7 @@ pub(super) async fn run(mut call: Call<'_>, url: &Url, style: Style) -> ExitCode
     tell(&folder, ended, &count, style)
 }
 
-/// Says what came of a call for many files.
+/// Prints the summary of a multi-file call.
 pub(super) fn tell(
     folder: &Path,
     ended: Result<anyhow::Result<()>, Ended>,
@@ -92,7 +92,7 @@ pub(super) fn tell(
         failed,
     } = *count;
     let mut line = format!("{}: {fetched} files fetched", folder.display());
-    for (number, what) in [(same, "here already"), (failed, "failed")] {
+    for (number, what) in [(same, "already present"), (failed, "failed")] {
         if number > 0 {
             line += &format!(", {number} {what}");
         }
@@ -103,7 +103,7 @@ pub(super) fn tell(
         Ok(Ok(())) => terminal::fail(&line),
         Ok(Err(error)) => terminal::fail(&format!("{error}\n{line}")),
         Err(Ended::Stopped) => {
-            terminal::complain(&format!("stopped; the same command goes on\n{line}"));
+            terminal::complain(&format!("stopped; run the same command to resume\n{line}"));
             ExitCode::from(EXIT_STOPPED)
         }
         Err(late) => terminal::fail(&format!("{late}\n{line}")),
@@ -125,11 +125,11 @@ async fn walk(
                 continue;
             }
             if seen.len() > LINKS_MAX {
-                bail!("there are more than {LINKS_MAX} files and folders");
+                bail!("there are more than {LINKS_MAX} files and directories");
             }
             if link.is_folder {
                 if depth == DEPTH_MAX {
-                    bail!("{} is more than {DEPTH_MAX} folders deep", link.url);
+                    bail!("{} is more than {DEPTH_MAX} directories deep", link.url);
                 }
                 folders.push_back((link.url, link.path, depth + 1));
             } else {
@@ -140,8 +140,8 @@ async fn walk(
     Ok(())
 }
 
-/// Gets one file, unless it is here. One that fails does not keep the others, unless it is for the password: each further question could
-/// lock the account.
+/// Downloads one file unless it is present. A failure does not stop the others, except for rejected
+/// credentials: further requests could lock the account.
 async fn file(
     call: &mut Call<'_>,
     url: &Url,
@@ -156,7 +156,7 @@ async fn file(
     if refused && call.headers.contains_key(AUTHORIZATION) {
         count.failed += 1;
         bail!(
-            "{url} answered {}: user, password or token are wrong, so nothing more is asked for",
+            "{url} answered {}: the user, password or token is wrong, so no more requests are sent",
             StatusCode::UNAUTHORIZED
         );
     }
@@ -168,7 +168,7 @@ async fn file(
     if get(call, url, path, style, count).await
         && let Some((_, modified)) = there
     {
-        // Without it the file is fetched once more the next time.
+        // If this fails, the next call just fetches the file again.
         let _ = File::options()
             .write(true)
             .open(path)
@@ -177,7 +177,7 @@ async fn file(
     Ok(())
 }
 
-/// Gets one file of many, and says what came of it.
+/// Downloads one of many files and reports the outcome.
 pub(super) async fn get(
     call: &mut Call<'_>,
     url: &Url,
@@ -206,7 +206,7 @@ pub(super) async fn get(
     result.is_ok()
 }
 
-/// Length and date of a file at its source.
+/// Returns a file's length and date at the source.
 fn look(asked: &Asked) -> Option<(u64, SystemTime)> {
     let modified = asked.response.headers().get(LAST_MODIFIED)?.to_str().ok()?;
     Some((
@@ -215,7 +215,7 @@ fn look(asked: &Asked) -> Option<(u64, SystemTime)> {
     ))
 }
 
-/// Length and date, in whole seconds, of a file here.
+/// Returns a local file's length and date, in whole seconds.
 fn here(path: &Path) -> Option<(u64, SystemTime)> {
     let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
     let seconds = metadata
@@ -231,12 +231,12 @@ async fn ask(call: &Call<'_>, method: &Method, url: &Url) -> Result<Asked, Origi
     let uri: Uri = url
         .as_str()
         .parse()
-        .map_err(|_| OriginError::Broken("its index has a URL that is none"))?;
+        .map_err(|_| OriginError::Broken("its index has an invalid URL"))?;
     let headers: HeaderMap = call.headers.clone();
     call.upstream.get(method, &uri, headers).await
 }
 
-/// The text of an index. It is always the source's: an agent has nothing to share of it.
+/// Fetches an index, always from the source, because the agent cannot share it.
 async fn index(call: &Call<'_>, url: &Url) -> anyhow::Result<String> {
     let asked = ask(call, &Method::GET, url)
         .await
@@ -251,7 +251,7 @@ async fn index(call: &Call<'_>, url: &Url) -> anyhow::Result<String> {
         .and_then(|kind| kind.to_str().ok())
         .unwrap_or_default();
     if !kind.to_ascii_lowercase().contains("html") {
-        bail!("{url} is no index of a folder: it is not HTML");
+        bail!("{url} is not a directory index: it is not HTML");
     }
     match timeout(INDEX_TIMEOUT, Limited::new(body, INDEX_BYTES_MAX).collect()).await {
         Ok(Ok(body)) => Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned()),
@@ -260,7 +260,8 @@ async fn index(call: &Call<'_>, url: &Url) -> anyhow::Result<String> {
     }
 }
 
-/// What an index at `url` leads to below itself. Other links are for people: to the folder above, to other orders of the same list.
+/// Returns the links that lead below `url`. This skips links to the parent and to other sort
+/// orders.
 fn links(url: &Url, below: &Path, html: &str) -> BTreeSet<Link> {
     let Some(pattern) = &*LINK else {
         return BTreeSet::new();
@@ -294,7 +295,7 @@ fn link(base: &Url, below: &Path, target: &str) -> Option<Link> {
     })
 }
 
-/// Where the links of an index lead and where they would stand, for the targets in `fuzz/`.
+/// Returns the URLs and output paths of an index's links, for the targets in `fuzz/`.
 #[cfg(feature = "fuzzing")]
 pub fn leads(url: &Url, html: &str) -> Vec<(Url, PathBuf)> {
     links(url, Path::new("in"), html)
@@ -303,7 +304,7 @@ pub fn leads(url: &Url, html: &str) -> Vec<(Url, PathBuf)> {
         .collect()
 }
 
-/// A text without the entities that web servers write in links.
+/// Decodes the entities that web servers use in links.
 fn unescaped(text: &str) -> String {
     let entities = [
         ("&quot;", "\""),
@@ -318,7 +319,7 @@ fn unescaped(text: &str) -> String {
         .fold(text.to_owned(), |text, (entity, character)| {
             text.replace(entity, character)
         });
-    // Last, or `&amp;lt;` becomes `<`.
+    // This comes last, or `&amp;lt;` would become `<`.
     text.replace("&amp;", "&")
 }
 
@@ -327,7 +328,7 @@ fn unescaped(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Paths and whether they are folders.
+    /// Returns each path and whether it is a directory.
     fn found(html: &str) -> Vec<(String, bool)> {
         let links = links(&"http://h/pool/".parse().unwrap(), Path::new("in"), html);
         links

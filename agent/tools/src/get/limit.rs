@@ -1,6 +1,6 @@
-//! How fast bytes may come: for one file, and for all calls of one home together.
+//! Download rate limits, per call and for all calls that share a home directory.
 //!
-//! What is not read stays in the kernel's buffers, and the sender slows down.
+//! Unread data stays in the kernel's buffers, which slows the sender down.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -15,15 +15,15 @@ use tokio::time::Instant;
 /// How often the calls of one home are counted.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
 
-/// Calls of one home that are told apart. Who finds no place counts as one more than these.
+/// The number of slots per home. A call without a slot counts itself as one more.
 const PLACES: usize = 64;
 
-/// The folder of a home that has a file for each place.
+/// The subdirectory with one lock file per slot.
 const FOLDER: &str = "limits";
 
-/// The rates that a call keeps to.
+/// The rate limits of a call.
 pub(super) struct Limits {
-    /// What the limit follows.
+    /// The current rate, which `limit` follows.
     rate: Arc<AtomicU64>,
     limit: RateLimit,
     local: u64,
@@ -31,7 +31,7 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// `local` bytes per second, or no limit where that is 0, and what `share` gives.
+    /// Limits a call to `local` bytes per second (0 for no limit) and to its `share`.
     pub(super) fn new(local: u64, share: Option<Share>) -> Self {
         let rate = Arc::new(AtomicU64::new(local));
         Self {
@@ -42,7 +42,7 @@ impl Limits {
         }
     }
 
-    /// Waits until `bytes`, which have come, are within the limits.
+    /// Accounts for received `bytes` and waits until they are within the limits.
     pub(super) async fn pass(&mut self, bytes: usize) {
         let all = self.share.as_mut().map(Share::rate);
         let rate = [self.local, all.unwrap_or(0)]
@@ -55,7 +55,8 @@ impl Limits {
     }
 }
 
-/// The part that one call has of a rate for all. Each call holds a locked file; the system unlocks it however the call ends.
+/// One call's share of a total rate. Each call holds a file lock, which the system releases however
+/// the call ends.
 pub(super) struct Share {
     folder: PathBuf,
     own: Option<(usize, File)>,
@@ -65,7 +66,7 @@ pub(super) struct Share {
 }
 
 impl Share {
-    /// Takes a place among the calls of `home`, which may have `total` bytes per second together.
+    /// Takes a slot among the calls of `home`, which share `total` bytes per second.
     pub(super) fn join(home: &Path, total: u64) -> io::Result<Self> {
         let folder = home.join(FOLDER);
         std::fs::create_dir_all(&folder)?;
@@ -96,7 +97,7 @@ impl Share {
         Ok(share)
     }
 
-    /// Bytes per second for this call, as many calls as there are at present.
+    /// Returns this call's rate, given the current number of calls.
     pub(super) fn rate(&mut self) -> u64 {
         if self.counted.elapsed() >= COUNT_EVERY {
             self.count();
@@ -108,11 +109,11 @@ impl Share {
         let own = self.own.as_ref().map(|(place, _)| *place);
         let mut others = 0;
         for place in (0..PLACES).filter(|place| Some(*place) != own) {
-            // Places are taken from the first on, and their files stay.
+            // Slots are taken in order and their files are never removed.
             let Ok(file) = File::open(self.folder.join(place.to_string())) else {
                 break;
             };
-            // Shared, so that those who count do not count each other.
+            // Use a shared lock, so that concurrent counts do not count each other.
             others += u64::from(matches!(
                 file.try_lock_shared(),
                 Err(TryLockError::WouldBlock)

@@ -1,6 +1,6 @@
-//! Gets the files of a model from its hub, each compared with the digest that the hub lists.
+//! Downloads a model's files from its hub, and verifies them against the hub's digests.
 //!
-//! A large file that is there already, with the right digest, is not fetched again.
+//! An existing large file with the right digest is skipped.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -23,19 +23,20 @@ use super::index::{self, Count};
 use super::{Call, bounded, name};
 use crate::demo::progress::Style;
 
-/// Names another hub, for the hub's own programs too.
+/// The variable that selects another hub, as in the hub's own tools.
 const ENDPOINT: &str = "HF_ENDPOINT";
 
-/// Who asks, for these programs too.
+/// The variable with the access token, as in the hub's own tools.
 pub(super) const TOKEN: &str = "HF_TOKEN";
 
-/// How long the list of files may take.
+/// The timeout for the file list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is read of a file at once.
+/// The buffer size for hashing a file.
 const READ_BYTES: usize = 1 << 20;
 
-/// The hub that the environment names. One on this machine is the agent, which is asked anyway.
+/// Returns the hub from the environment. A local one is ignored: it is the agent, which is used
+/// anyway.
 pub(super) fn hub() -> String {
     let named = std::env::var(ENDPOINT)
         .ok()
@@ -78,9 +79,10 @@ async fn all(
             .url(&hub, list.sha.as_deref(), &file.path)
             .and_then(|url| url.to_string().parse().ok());
         let url: Url =
-            url.with_context(|| format!("{model} has a file that cannot be asked for"))?;
+            url.with_context(|| format!("{model} has a file without a valid URL"))?;
         let parts: Option<PathBuf> = file.path.split('/').map(name::plain).collect();
-        let path = folder.join(parts.with_context(|| format!("{url} cannot be named here"))?);
+        let path =
+            folder.join(parts.with_context(|| format!("{url} has no valid local file name"))?);
         let digest = file
             .lfs
             .as_ref()
@@ -99,7 +101,7 @@ async fn all(
     Ok(())
 }
 
-/// Whether a file is here with the right bytes.
+/// Returns whether a file exists with the right contents.
 async fn is_here(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool {
     let path = path.to_owned();
     let hash = move || {
@@ -124,7 +126,7 @@ async fn is_here(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool {
 }
 
 async fn list(call: &Call<'_>, model: &Model, hub: &str) -> anyhow::Result<List> {
-    let url = model.list(hub).context("the hub has no URL")?;
+    let url = model.list(hub).context("invalid hub URL")?;
     let asked = call
         .upstream
         .get(&Method::GET, &url, call.headers.clone())
@@ -135,13 +137,13 @@ async fn list(call: &Call<'_>, model: &Model, hub: &str) -> anyhow::Result<List>
         .into_parts();
     if !head.status.is_success() {
         bail!(
-            "{url} answered {}: {model} is not there, or {TOKEN} has no access to it",
+            "{url} answered {}: {model} does not exist, or {TOKEN} has no access to it",
             head.status
         );
     }
     match timeout(LIST_TIMEOUT, Limited::new(body, LIST_BYTES_MAX).collect()).await {
         Ok(Ok(list)) => serde_json::from_slice(&list.to_bytes())
-            .with_context(|| format!("{url} is no list of files")),
+            .with_context(|| format!("{url} did not return a list of files")),
         _ => bail!("{url} broke off, took too long, or is too long"),
     }
 }

@@ -1,19 +1,20 @@
-//! What a file is called here, from what it is called in a URL.
+//! Derives local file names from URLs.
 
 use std::path::{Component, Path};
 
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-/// The name for a URL's file: the last part of its path. None where that is no name, as at the root of a host.
+/// Returns the last path segment of a URL as a file name, or `None` if it has none, as at a host's
+/// root.
 pub(super) fn of(url: &Url) -> Option<String> {
     url.path_segments()?
         .rfind(|part| !part.is_empty())
         .and_then(plain)
 }
 
-/// One part of a URL's path as a file's name: as people write it where that is a name, else as it stands in the URL. So a part
-/// that hides a `/` stays one part.
+/// Converts a path segment to a file name. It is percent-decoded only if the result is a valid
+/// name, so an encoded `/` never splits it.
 pub(super) fn plain(part: &str) -> Option<String> {
     let decoded = percent_decode_str(part)
         .decode_utf8()
@@ -24,10 +25,13 @@ pub(super) fn plain(part: &str) -> Option<String> {
         .or_else(|| is_name(part).then(|| part.to_owned()))
 }
 
-/// Whether a text is the name of something in a folder, and nothing that a terminal obeys.
+/// Returns whether a text is a single path component without control characters.
 fn is_name(text: &str) -> bool {
     let mut parts = Path::new(text).components();
-    let is_one = matches!((parts.next(), parts.next()), (Some(Component::Normal(name)), None) if name == text);
+    let is_one = matches!(
+        (parts.next(), parts.next()),
+        (Some(Component::Normal(name)), None) if name == text
+    );
     is_one && !text.contains(char::is_control)
 }
 

@@ -1,26 +1,26 @@
-//! Who a caller is on a host, from the file that ftp made and curl reads.
+//! Looks up credentials in a `.netrc` file.
 //!
-//! The words are those of curl: `machine`, `default`, `login`, `password`; `macdef` and its lines, and whatever else there is, are passed
-//! over. The first entry that fits is taken.
+//! The keywords are curl's: `machine`, `default`, `login` and `password`. Macros (`macdef`) and
+//! anything else are skipped. The first matching entry wins.
 
 use std::mem;
 
 use crate::client::Credentials;
 
-/// The file breaks off within quotes, so that nobody knows what it means.
+/// The file has an unterminated quote.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {0} has a quote that does not end")]
+#[error("line {0} has an unterminated quote")]
 pub(super) struct Unclosed(usize);
 
 #[derive(Default)]
 struct Entry {
-    /// None for `default`, which fits all hosts.
+    /// `None` for `default`, which matches all hosts.
     machine: Option<String>,
     login: Option<String>,
     password: Option<String>,
 }
 
-/// What the next word is.
+/// The role of the next word.
 #[derive(Clone, Copy, Default)]
 enum Next {
     #[default]
@@ -28,11 +28,11 @@ enum Next {
     Machine,
     Login,
     Password,
-    /// The value of a key that means nothing here.
+    /// The value of an ignored key.
     Nothing,
 }
 
-/// Looks a host up, and on it a user if one is named.
+/// Finds the credentials for a host and an optional user.
 pub(super) fn find(
     text: &str,
     host: &str,
@@ -62,7 +62,7 @@ fn entries(text: &str) -> Result<Vec<Entry>, Unclosed> {
     let (mut entries, mut next, mut in_macro) = (Vec::<Entry>::new(), Next::Key, false);
     for (at, line) in text.lines().enumerate() {
         if in_macro {
-            // An empty line ends it.
+            // An empty line ends the macro.
             in_macro = !line.is_empty();
             continue;
         }
@@ -93,7 +93,8 @@ fn entries(text: &str) -> Result<Vec<Entry>, Unclosed> {
     Ok(entries)
 }
 
-/// The words of a line up to a comment. One in quotes may have blanks, and `\"`, `\n`, `\r` and `\t`.
+/// Splits a line into words, up to a comment. Quoted words may contain spaces, `\"`, `\n`, `\r` and
+/// `\t`.
 fn words(line: &str) -> Option<Vec<String>> {
     let (mut words, mut rest) = (Vec::new(), line.trim_start());
     while !rest.is_empty() && !rest.starts_with('#') {
@@ -110,7 +111,7 @@ fn words(line: &str) -> Option<Vec<String>> {
     Some(words)
 }
 
-/// A word whose first quote has been read, and what comes behind the last one.
+/// Parses a quoted word after its opening quote, and returns it with the remaining text.
 fn quoted_word(text: &str) -> Option<(String, &str)> {
     let (mut word, mut characters) = (String::new(), text.chars());
     loop {
@@ -142,11 +143,14 @@ mod tests {
         Some((user.to_owned(), password.to_owned()))
     }
 
-    /// Each with what curl 7.88 sends, but for one: it gives a user who has no entry the password of another.
+    /// The results match curl 7.88, except that curl gives a user without an entry another user's
+    /// password.
     #[test]
     fn hosts_are_looked_up_as_curl_does() {
-        let file = "machine other login o password o\nmachine H.example login me password \"p w\\\"x\"\n\
-                    machine h.example\n  login you\n  password yours # a comment\ndefault login d password d\n";
+        let file =
+            "machine other login o password o\nmachine H.example login me password \"p w\\\"x\"\n\
+             machine h.example\n  login you\n  password yours # a comment\ndefault login d \
+             password d\n";
         assert_eq!(found(file, "h.example", None), pair("me", "p w\"x"));
         assert_eq!(found(file, "h.example", Some("you")), pair("you", "yours"));
         assert_eq!(found(file, "elsewhere.h.example", None), pair("d", "d"));

@@ -1,4 +1,4 @@
-//! What `darter get` and `dfget` are asked for.
+//! The arguments of `darter get` and `dfget`.
 
 use std::fmt;
 use std::fs;
@@ -21,60 +21,62 @@ use super::headers::{self, Header};
 use super::model::{TOKEN, hub};
 use super::netrc;
 
-/// Where an agent's proxy is unless it is configured otherwise.
+/// The default address of an agent's proxy.
 const AGENT: &str = "127.0.0.1:65001";
 
 /// Arguments of `darter get`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct GetArgs {
-    /// The URL of the file, over http or https, or a model as in hf://ORG/MODEL.
+    /// The http or https URL of the file, or a model such as hf://ORG/MODEL.
     #[arg(value_name = "URL")]
     pub source: Source,
-    /// What both programs take.
+    /// The options shared with `dfget`.
     #[command(flatten)]
     pub options: Options,
-    /// URL is a web server's index: get all below it.
+    /// Download all files below a directory index.
     ///
-    /// It goes into the folder -o. What is there with the source's length and date is not fetched again.
+    /// The files go into the directory given by -o. Existing files with the source's length and
+    /// date are skipped.
     #[arg(short, long, conflicts_with_all = ["digest", "md5"])]
     pub recursive: bool,
-    /// Say nothing but errors.
+    /// Print only errors.
     #[arg(short, long)]
     pub quiet: bool,
 }
 
-/// What both programs take.
+/// The options shared by `darter get` and `dfget`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Where to write it, if not here under its own name.
+    /// The output file (default: the name in the URL).
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
-    /// A header for the source, or @FILE with one a line.
+    /// A header to send, or @FILE with one per line.
     ///
-    /// As in 'Accept: text/plain'; may be repeated. Each user of this machine can read what stands here, so secrets belong into a file;
-    /// @- is standard input. No other host that the source redirects to gets them.
+    /// For example 'Accept: text/plain'; can be repeated. Other local users can see command lines,
+    /// so put secrets in a file; @- reads standard input. The headers are not sent to other hosts
+    /// on a redirect.
     #[arg(short = 'H', long = "header", value_name = "NAME: VALUE", value_parser = headers::given)]
     pub headers: Vec<Headers>,
-    /// An environment variable with such headers, one a line.
+    /// A variable with headers to send, one per line.
     #[arg(long, value_name = "VARIABLE", value_parser = headers::of_variable)]
     pub header_env: Vec<Headers>,
-    /// Take user and password from ~/.netrc, as curl does.
+    /// Read the user and password from ~/.netrc, like curl.
     ///
-    /// Or from the file that the variable NETRC names. They are for the URL's host alone.
+    /// The variable NETRC selects another file. The credentials are only sent to the URL's host.
     #[arg(long, conflicts_with = "netrc_file")]
     pub netrc: bool,
-    /// The same from this file.
+    /// Like --netrc, but read this file.
     #[arg(long, value_name = "FILE")]
     pub netrc_file: Option<PathBuf>,
-    /// What it has to hash to: sha256:HEX or sha512:HEX.
+    /// The expected hash: sha256:HEX or sha512:HEX.
     #[arg(long, value_name = "DIGEST", value_parser = Expected::digest)]
     pub digest: Option<Expected>,
-    /// The same as an MD5, for old scripts.
+    /// The expected MD5 hash, for old scripts.
     #[arg(short, long, value_name = "HEX", value_parser = Expected::md5)]
     pub md5: Option<Expected>,
-    /// URL parameters that tell no files apart, as 'A&B'.
+    /// Query parameters to ignore, such as 'A&B'.
     ///
-    /// With 'Expires&Signature', for example, all signed URLs of a file are that one file.
+    /// With 'Expires&Signature', for example, all signed URLs of a file count as the same file.
     #[arg(
         short,
         long,
@@ -83,7 +85,7 @@ pub struct Options {
         hide_default_value = true
     )]
     pub filter: String,
-    /// Tells files apart that have the same URL.
+    /// Distinguish files that have the same URL.
     #[arg(
         short,
         long,
@@ -94,14 +96,26 @@ pub struct Options {
     pub identifier: String,
     /// The agent's HOST:PORT, or none.
     ///
-    /// Unless told it is that of DARTER_AGENT, and 127.0.0.1:65001 without that.
-    #[arg(long, value_name = "ADDRESS", env = "DARTER_AGENT", default_value = AGENT, hide_env = true)]
+    /// Defaults to DARTER_AGENT, or else 127.0.0.1:65001.
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        env = "DARTER_AGENT",
+        default_value = AGENT,
+        hide_env = true
+    )]
     #[arg(hide_default_value = true)]
     pub agent: Agent,
-    /// Fail where the agent does not help.
+    /// Fail if the agent cannot serve the file.
     ///
-    /// The source is not asked then.
-    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    /// The command does not fall back to the source.
+    #[arg(
+        long,
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
     #[arg(
         default_value_t = false,
         hide_default_value = true,
@@ -109,11 +123,17 @@ pub struct Options {
         value_name = "BOOL"
     )]
     pub notbs: bool,
-    /// More CAs to trust, in PEM. Goes past the agent.
+    /// Extra CAs to trust, in PEM. Bypasses the agent.
     #[arg(long, value_name = "FILE,...", value_delimiter = ',')]
     pub cacerts: Vec<PathBuf>,
-    /// Believe whoever answers. Goes past the agent.
-    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    /// Skip TLS verification. Bypasses the agent.
+    #[arg(
+        long,
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true"
+    )]
     #[arg(
         default_value_t = false,
         hide_default_value = true,
@@ -121,19 +141,19 @@ pub struct Options {
         value_name = "BOOL"
     )]
     pub insecure: bool,
-    /// Give up after this time, as in 90s or 1h30m.
+    /// Give up after this time, such as 90s or 1h30m.
     #[arg(short = 'e', long, value_name = "TIME", value_parser = quantity::duration)]
     pub timeout: Option<Duration>,
-    /// Leave an agent that is slower, as in 64K a second.
+    /// Fall back if the agent is slower, such as 64K/s.
     #[arg(long, value_name = "RATE", value_parser = scalar::rate)]
     pub minrate: Option<u64>,
-    /// The most for this call, as in 20M a second.
+    /// The rate limit for this call, such as 20M/s.
     #[arg(short = 's', long, value_name = "RATE", value_parser = scalar::rate)]
     pub locallimit: Option<u64>,
-    /// The most for all calls with the same --home.
+    /// The rate limit for all calls with the same --home.
     #[arg(long, value_name = "RATE", value_parser = scalar::rate)]
     pub totallimit: Option<u64>,
-    /// Where they meet, if not in ~/.small-dragonfly.
+    /// The state directory (default: ~/.small-dragonfly).
     #[arg(long, value_name = "DIR")]
     pub home: Option<PathBuf>,
 }
@@ -141,12 +161,12 @@ pub struct Options {
 /// The headers of one argument.
 pub type Headers = Vec<Header>;
 
-/// The agent of this machine.
+/// The agent to use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Agent {
-    /// Its proxy listens there.
+    /// The address of its proxy.
     At(String),
-    /// The source is to be asked at once.
+    /// No agent: use the source directly.
     None,
 }
 
@@ -157,7 +177,7 @@ impl FromStr for Agent {
         if text == "none" {
             return Ok(Self::None);
         }
-        // A variable that is set to nothing is not set.
+        // An empty variable counts as unset.
         let text = if text.is_empty() { AGENT } else { text };
         let address = text
             .strip_prefix("http://")
@@ -170,20 +190,20 @@ impl FromStr for Agent {
         match port {
             Some(Ok(port)) if port > 0 => Ok(Self::At(address.to_owned())),
             _ => Err(
-                "the agent's proxy is at HOST:PORT, as in 127.0.0.1:65001; none is no agent"
+                "expected the HOST:PORT of the agent's proxy, such as 127.0.0.1:65001, or none"
                     .to_owned(),
             ),
         }
     }
 }
 
-/// A file's URL as somebody typed it, with his credentials beside it.
+/// A file's URL, with its credentials split off.
 #[derive(Clone)]
 pub struct Source {
     pub(super) url: Url,
-    /// All files of a model are meant; `url` is where they are listed.
+    /// Set for a whole model. `url` is then its file list.
     pub(super) model: Option<Model>,
-    /// Who asks, if the URL says so; he may have a password elsewhere.
+    /// The user name from the URL, whose password may be in a netrc file.
     user: Option<String>,
     authorization: Option<HeaderValue>,
 }
@@ -207,7 +227,7 @@ impl FromStr for Source {
         if text.trim().starts_with(model::SCHEME) {
             return Self::of_model(text.trim().parse()?);
         }
-        let wrong = || "a file is named as in https://example.org/file".to_owned();
+        let wrong = || "expected a URL such as https://example.org/file".to_owned();
         let mut url = Url::parse(text.trim()).map_err(|_| wrong())?;
         if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none_or(str::is_empty) {
             return Err(wrong());
@@ -234,7 +254,7 @@ impl FromStr for Source {
 }
 
 impl Source {
-    /// A model, or a file of one, for whoever the environment says.
+    /// Creates a source for a model or one of its files, with the token from the environment.
     fn of_model(model: Model) -> Result<Self, String> {
         let hub = hub();
         let url = model
@@ -243,7 +263,7 @@ impl Source {
             .map_or_else(|| model.list(&hub), |file| model.url(&hub, None, file));
         let url = url
             .and_then(|url| url.to_string().parse().ok())
-            .ok_or("the hub's URL is none")?;
+            .ok_or("invalid hub URL")?;
         let token = std::env::var(TOKEN).ok().filter(|token| !token.is_empty());
         let mut authorization =
             token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
@@ -259,7 +279,7 @@ impl Source {
     }
 }
 
-/// What `user:password@` in front of a host says, as browsers and curl send it.
+/// Converts a URL's `user:password@` to basic authentication, as browsers and curl do.
 fn authorization(url: &Url) -> Option<HeaderValue> {
     let decoded = |text: &str| percent_decode_str(text).collect::<Vec<u8>>();
     let (user, password) = (url.username(), url.password().unwrap_or_default());
@@ -273,15 +293,16 @@ fn authorization(url: &Url) -> Option<HeaderValue> {
 }
 
 impl Options {
-    /// What the file has to hash to.
+    /// Returns the expected hashes.
     pub(super) fn expected(&self) -> Vec<Expected> {
         self.digest.into_iter().chain(self.md5).collect()
     }
 
-    /// The headers for the source. The host is the URL's, as it was with v1, whose own example named another in vain.
+    /// Returns the headers for the source. A user-supplied `Host` is ignored, as it was in v1
+    /// despite v1's own example.
     ///
     /// # Errors
-    /// If the file with user and password cannot be read.
+    /// Fails if the netrc file cannot be read.
     pub(super) fn headers_for(&self, source: &Source, caller: &str) -> anyhow::Result<HeaderMap> {
         let mut headers = HeaderMap::new();
         let program = format!("darter/{}{caller}", env!("CARGO_PKG_VERSION"));
@@ -295,7 +316,7 @@ impl Options {
             .looked_up(source)?
             .or_else(|| source.authorization.clone());
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
-        // The caller's replace those above, and stand beside each other.
+        // The user's headers replace those above, and repeated ones are all kept.
         let mut own = HeaderMap::new();
         for (name, value) in self.headers.iter().chain(&self.header_env).flatten() {
             own.append(name, value.clone());
@@ -305,7 +326,7 @@ impl Options {
         Ok(headers)
     }
 
-    /// Who the caller is on the source's host, as his file says.
+    /// Returns the netrc credentials for the source's host.
     fn looked_up(&self, source: &Source) -> anyhow::Result<Option<HeaderValue>> {
         let usual = || {
             let named = std::env::var_os("NETRC").map(PathBuf::from);
@@ -314,7 +335,7 @@ impl Options {
         let file = match &self.netrc_file {
             Some(file) => file.clone(),
             None if self.netrc => {
-                usual().context("there is no home folder: name the file with --netrc-file")?
+                usual().context("there is no home directory: pass the file with --netrc-file")?
             }
             None => return Ok(None),
         };
@@ -333,7 +354,8 @@ impl Options {
         Ok(Some(value))
     }
 
-    /// The URL without what does not tell files apart, by which a part that was left is found again.
+    /// Returns the URL without the ignored parameters. It identifies a partial download for
+    /// resuming.
     pub(super) fn identity(&self, url: &Url) -> String {
         let filtered: Vec<&str> = self.filter.split('&').collect();
         let query = url.query().unwrap_or_default().split('&');
@@ -448,16 +470,25 @@ mod tests {
     proptest! {
         #[test]
         fn a_rate_is_its_number_times_its_unit(number in 0..1_000_000_u64, unit in 0..14_usize) {
-            let units = ["", "B", "k", "K", "KB", "KiB", "m", "M", "MB", "MiB", "g", "G", "GB", "GiB"];
-            let factor = [1_u64, 1, 1 << 10, 1 << 10, 1 << 10, 1 << 10, 1 << 20, 1 << 20, 1 << 20, 1 << 20, 1 << 30, 1 << 30, 1 << 30, 1 << 30];
-            prop_assert_eq!(scalar::rate(&format!("{number}{}", units[unit])), Ok(number * factor[unit]));
+            let units = [
+                "", "B", "k", "K", "KB", "KiB", "m", "M", "MB", "MiB", "g", "G", "GB", "GiB"
+            ];
+            let factor = [
+                1_u64, 1, 1 << 10, 1 << 10, 1 << 10, 1 << 10, 1 << 20, 1 << 20, 1 << 20, 1 << 20,
+                1 << 30, 1 << 30, 1 << 30, 1 << 30
+            ];
+            prop_assert_eq!(
+                scalar::rate(&format!("{number}{}", units[unit])), Ok(number * factor[unit])
+            );
         }
 
         #[test]
         fn any_text_is_a_rate_or_refused(text in "\\PC{0,8}|[0-9.]{0,25}[a-zA-Z/]{0,4}") {
-            // Neither panics nor wraps: what it takes begins with a digit.
+            // The parser neither panics nor wraps, and accepted text starts with a digit.
             if scalar::rate(&text).is_ok() {
-                prop_assert!(text.trim().starts_with(|first: char| first.is_ascii_digit()), "{}", text);
+                prop_assert!(
+                    text.trim().starts_with(|first: char| first.is_ascii_digit()), "{}", text
+                );
             }
         }
     }

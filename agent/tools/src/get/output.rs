@@ -1,7 +1,8 @@
-//! The file that is written: beside its name until it is whole and right, and kept there for the next call if this one ends early.
+//! The output file. It is written under a temporary name until it is complete and verified, and
+//! kept for resuming if the call ends early.
 //!
-//! `NAME.darter-part` holds the first bytes, `NAME.darter-state` the version that they are of. A thread of its own writes and
-//! hashes, since disks block.
+//! `NAME.darter-part` holds the bytes so far, and `NAME.darter-state` their version. A separate
+//! thread writes and hashes, because disk I/O blocks.
 
 mod own;
 mod part;
@@ -18,35 +19,35 @@ use tokio::task::JoinHandle;
 use super::check::{Check, Expected, Mismatch};
 use part::{Held, Part};
 
-/// Parts of an answer that wait for the disk; some 64 KiB each. Then the sender waits, too.
+/// The most chunks queued for the disk, about 64 KiB each. A full queue blocks the sender.
 const WAITING_MAX: usize = 16;
 
-/// Why there is no file. Nothing stands under its name that was not there before.
+/// The file could not be written. Nothing new exists under its final name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OutputError {
-    /// It cannot have that name, and why.
+    /// The path is unusable, for the given reason.
     #[error("{0}")]
     Name(String),
-    /// The system refuses.
+    /// An I/O error.
     #[error("cannot write {path}")]
     Write {
-        /// Which file.
+        /// The file's path.
         path: String,
-        /// What it says.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The file is larger than what is free. What had come is deleted.
-    #[error("no room for {path}: {} are missing, {} are free", Size(*wanted), Size(*free))]
+    /// The file does not fit on the disk. The partial file is deleted.
+    #[error("not enough space for {path}: {} needed, {} free", Size(*wanted), Size(*free))]
     Room {
-        /// Which file.
+        /// The file's path.
         path: String,
-        /// Bytes that have to be written yet.
+        /// The bytes still to be written.
         wanted: u64,
-        /// Bytes that are free.
+        /// The bytes available.
         free: u64,
     },
-    /// It is whole and another one than expected. It is deleted.
+    /// The complete file has the wrong hash. It is deleted.
     #[error(transparent)]
     Wrong(#[from] Mismatch),
 }
@@ -60,26 +61,32 @@ impl OutputError {
     }
 }
 
-/// Where a file is to stand.
+/// The output path.
 #[derive(Clone, Debug)]
 pub(super) struct Target(PathBuf);
 
 impl Target {
-    /// Judges a name and makes its folder.
+    /// Validates a path and creates its directory.
     pub(super) fn new(path: &Path) -> Result<Self, OutputError> {
         let text = path.display().to_string();
         let wrong = match std::fs::metadata(path) {
-            // What other programs call standard output.
+            // Other programs use this for standard output.
             _ if text == "-" => {
-                "a file is checked before anybody gets it, so it cannot go to standard output; ./- is a file called -"
+                "cannot write to standard output, because the file must be verified first; use ./- \
+                 for a file named -"
                     .to_owned()
             }
-            Ok(there) if there.is_dir() => format!("{text} is a folder: name the file, as in -o {text}/NAME"),
+            Ok(there) if there.is_dir() => {
+                format!("{text} is a folder: name the file, as in -o {text}/NAME")
+            }
             // A device, for example, would be replaced.
-            Ok(there) if !there.is_file() => format!("{text} is no regular file"),
-            _ if path.file_name().is_none() || text.ends_with('/') => format!("{text:?} names no file"),
+            Ok(there) if !there.is_file() => format!("{text} is not a regular file"),
+            _ if path.file_name().is_none() || text.ends_with('/') => {
+                format!("{text:?} has no file name")
+            }
             _ => {
-                std::fs::create_dir_all(folder(path)).map_err(|source| OutputError::write(path, source))?;
+                std::fs::create_dir_all(folder(path))
+                    .map_err(|source| OutputError::write(path, source))?;
                 return Ok(Self(path.to_owned()));
             }
         };
@@ -91,24 +98,24 @@ impl Target {
     }
 }
 
-/// The folder of a file.
+/// Returns the directory of a file.
 fn folder(path: &Path) -> &Path {
     path.parent()
         .filter(|folder| !folder.as_os_str().is_empty())
         .unwrap_or(Path::new("."))
 }
 
-/// What is to be done with the file, in this order.
+/// A command for the writer thread.
 enum Order {
-    /// Begin with the first byte of this version, which has this length.
+    /// Start from the first byte, with this version and length.
     Begin(Option<FileVersion>, Option<u64>),
-    /// Go on behind so many bytes.
+    /// Resume after this many bytes.
     GoOn(u64),
     Write(Bytes),
     Publish,
 }
 
-/// Takes a file's bytes.
+/// Accepts a file's bytes.
 pub(super) struct Sink {
     orders: mpsc::Sender<Order>,
     writer: JoinHandle<Result<(), OutputError>>,
@@ -116,7 +123,7 @@ pub(super) struct Sink {
 }
 
 impl Sink {
-    /// Opens the part of `target` that a call for the same `url` may have left.
+    /// Opens the partial file of `target`, which an earlier call for the same `url` may have left.
     pub(super) fn open(
         target: &Target,
         url: &str,
@@ -133,13 +140,13 @@ impl Sink {
         })
     }
 
-    /// How many bytes have been taken.
+    /// Returns the number of bytes accepted.
     pub(super) fn position(&self) -> u64 {
         self.held.bytes
     }
 
-    /// Where the next answer may begin, and of which version it has to be then. Of a file that is whole the last byte is asked for
-    /// again, since only the source knows whether it is still the same.
+    /// Returns the offset and version to resume from. For a complete file the last byte is
+    /// requested again, so that the source confirms the version.
     pub(super) fn held(&self) -> Option<(u64, &FileVersion)> {
         let last = self
             .held
@@ -153,17 +160,17 @@ impl Sink {
             .map(|version| (position, version))
     }
 
-    /// How long the file is, if its source said so.
+    /// Returns the file's length, if the source reported it.
     pub(super) fn length(&self) -> Option<u64> {
         self.held.length
     }
 
-    /// What is held is worth nothing.
+    /// Marks the held bytes as unusable.
     pub(super) fn forget(&mut self) {
         self.held.version = None;
     }
 
-    /// Begins with the first byte.
+    /// Starts from the first byte.
     pub(super) async fn begin(
         &mut self,
         version: Option<FileVersion>,
@@ -177,19 +184,19 @@ impl Sink {
         self.order(Order::Begin(version, length)).await
     }
 
-    /// Goes on behind the first `position` bytes, which are held.
+    /// Resumes after the first `position` bytes, which must be held.
     pub(super) async fn go_on(&mut self, position: u64) -> Result<(), OutputError> {
         self.held.bytes = position;
         self.order(Order::GoOn(position)).await
     }
 
-    /// Takes the next bytes. Waits while the disk is behind.
+    /// Writes the next bytes, waiting while the disk is behind.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), OutputError> {
         self.held.bytes += bytes.len() as u64;
         self.order(Order::Write(bytes)).await
     }
 
-    /// Gives the file its name, if it is the right one, once it is on the disk.
+    /// Verifies and syncs the file, then renames it to its final name.
     pub(super) async fn publish(mut self) -> Result<u64, OutputError> {
         self.order(Order::Publish).await?;
         drop(self.orders);
@@ -201,7 +208,7 @@ impl Sink {
         if self.orders.send(order).await.is_ok() {
             return Ok(());
         }
-        // The writer ends before it is told to only with an error.
+        // The writer only exits early on an error.
         ended((&mut self.writer).await)
     }
 }
@@ -217,7 +224,7 @@ fn ended(
     })
 }
 
-/// Does what it is told until nobody is there to tell it.
+/// Executes commands until the channel closes.
 fn write(
     mut part: Part,
     mut check: Check,

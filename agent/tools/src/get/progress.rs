@@ -1,4 +1,5 @@
-//! How far a file is: a bar on a terminal, a line now and then elsewhere. On standard error, so that results stand alone.
+//! Shows a download's progress: a bar on a terminal, occasional lines elsewhere. It uses stderr, so
+//! that stdout has only results.
 
 use std::io::Write as _;
 use std::sync::Mutex;
@@ -11,32 +12,32 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::demo::progress::{Style, during};
 
-/// When the first line is written where there is no terminal. Each next one takes twice as long, so that a log stays short.
+/// The delay before the first line without a terminal. Each interval doubles, to keep logs short.
 const FIRST_LINE: Duration = Duration::from_secs(10);
 
-/// No two lines are further apart than this.
+/// The longest interval between lines.
 const LINE_EVERY_MAX: Duration = Duration::from_secs(300);
 
-/// The bar takes what the rest leaves of a line.
+/// The template for a known length. The bar fills the remaining width.
 const KNOWN: &str =
     "[{wide_bar}] {percent:>3} % of {total_bytes}  {binary_bytes_per_sec}  {eta} left  {msg}";
 
-/// The same for a file whose length its source does not say.
+/// The template for an unknown length.
 const UNKNOWN: &str = "{spinner} {bytes}  {binary_bytes_per_sec}  {msg}";
 
-/// How far a file is. Written by the transfer, read by whoever shows it.
+/// A download's progress, shared between the transfer and the display.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     done: AtomicU64,
     total: AtomicU64,
-    /// How often `done` did not grow by bytes that came.
+    /// The number of times that `done` was set rather than advanced.
     jumps: AtomicU32,
-    /// Whether another call can go on with what is there.
+    /// Whether another call could resume the download.
     kept: AtomicBool,
     received: Mutex<Option<Received>>,
 }
 
-/// Where the agent has a file from, as it says itself.
+/// The agent's report of a file's sources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 pub(super) struct Received {
     pub(super) from_peers: u64,
@@ -44,7 +45,7 @@ pub(super) struct Received {
 }
 
 impl Received {
-    /// The peers' share in percent; none if the agent had the file before.
+    /// Returns the percentage from peers, or `None` if the file was already cached.
     pub(super) fn share(self) -> Option<u64> {
         let all = self
             .from_peers
@@ -55,7 +56,7 @@ impl Received {
 }
 
 impl Meter {
-    /// So much is there, of so much; 0 if that is not known. `kept` if another call could go on with it.
+    /// Sets the position and the total (0 if unknown). `kept` means that the download is resumable.
     pub(super) fn place(&self, done: u64, total: u64, kept: bool) {
         self.kept.store(kept, Relaxed);
         self.done.store(done, Relaxed);
@@ -67,12 +68,12 @@ impl Meter {
         self.done.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// How long the file is, if that is known.
+    /// Returns the file's length, if known.
     pub(super) fn total(&self) -> Option<u64> {
         Some(self.total.load(Relaxed)).filter(|total| *total > 0)
     }
 
-    /// Bytes that another call can go on with.
+    /// Returns the bytes that another call could resume from.
     pub(super) fn kept(&self) -> u64 {
         if self.kept.load(Relaxed) {
             self.done.load(Relaxed)
@@ -122,7 +123,7 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// Does `work` and shows the meter meanwhile.
+    /// Runs `work` while showing the meter.
     pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         let done = during(work, || self.draw()).await;
         if let Shown::Bar { bar, .. } = &*self.shown() {
@@ -131,10 +132,10 @@ impl<'a> Progress<'a> {
         done
     }
 
-    /// Writes a line for the person, above the bar if there is one.
+    /// Prints a message, above the bar if there is one.
     pub(super) fn say(&self, line: &str) {
         let write = || {
-            // Nobody reads it; the work goes on.
+            // A closed stderr must not stop the download.
             let _ = writeln!(std::io::stderr(), "{line}");
         };
         match &*self.shown() {
@@ -157,12 +158,12 @@ impl<'a> Progress<'a> {
             Shown::Bar { bar, jumps } => {
                 let now = self.meter.jumps.load(Relaxed);
                 if now == 0 {
-                    // Nothing to show before there is an answer.
+                    // There is nothing to show before the first response.
                     return;
                 }
                 if now != *jumps {
                     *jumps = now;
-                    // The templates are constants; if one were wrong the default would do.
+                    // The templates are constants, so the fallback is only a safeguard.
                     let style =
                         ProgressStyle::with_template(if total > 0 { KNOWN } else { UNKNOWN });
                     bar.set_style(
@@ -204,7 +205,7 @@ impl Lines {
         }
     }
 
-    /// The line that is due now.
+    /// Returns a line if one is due.
     fn due(&mut self, now: Instant, done: u64, total: u64, share: Option<u64>) -> Option<String> {
         let (since, before) = self.last;
         let passed = now.duration_since(since);
@@ -255,7 +256,7 @@ mod tests {
             line.as_deref(),
             Some("50 % of 100.0 MiB, 2.0 MiB/s, 25 s left, 87 % from peers")
         );
-        // A source that does not say how long its file is, and one that has stopped.
+        // A stalled source with an unknown length.
         assert_eq!(
             at(70, 50 << 20, 0, None).as_deref(),
             Some("50.0 MiB, 0.0 KiB/s")

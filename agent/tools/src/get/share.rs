@@ -1,4 +1,4 @@
-//! Asks the agent where it has a file from, for the bar. No answer is no error.
+//! Polls the agent for a file's sources, to show in the bar. Failures are ignored.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -11,23 +11,25 @@ use tokio::time::{sleep, timeout};
 use super::progress::{Meter, Received};
 use crate::client::Client;
 
-/// What begins each path there. Nothing else is asked for: where an agent passes an answer on, a source may have said this.
+/// The required path prefix. The header could come from a source whose response the agent passed
+/// through.
 const PATH: &str = "/api/v1/tasks/";
 
-/// How often it is asked.
+/// The polling interval.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// It is on this machine.
+/// The timeout, which is short because the agent is local.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 
-/// Where the agent tells how far one file is.
+/// The agent's progress URL for one file.
 pub(super) struct Shares {
     client: Client,
     path: String,
 }
 
 impl Shares {
-    /// As an answer says that came through the agent at `agent`. None if it says nothing, or leads to another machine.
+    /// Reads the URL from a response of the agent at `agent`. Returns `None` if it is missing or
+    /// points to another machine.
     pub(super) fn of(agent: &str, answer: &HeaderMap) -> Option<Self> {
         let url: Uri = answer.get(FILE_PROGRESS)?.to_str().ok()?.parse().ok()?;
         let address: SocketAddr = url.authority()?.as_str().parse().ok()?;
@@ -41,7 +43,7 @@ impl Shares {
         })
     }
 
-    /// Asks now and then, for ever.
+    /// Polls forever.
     pub(super) async fn watch(this: Option<&Self>, meter: &Meter) -> Infallible {
         loop {
             sleep(EVERY).await;
@@ -49,7 +51,7 @@ impl Shares {
         }
     }
 
-    /// Asks once.
+    /// Polls once.
     pub(super) async fn look(this: Option<&Self>, meter: &Meter) {
         let Some(Self { client, path }) = this else {
             return;

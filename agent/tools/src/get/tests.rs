@@ -1,4 +1,4 @@
-//! Calls against sources of their own, and against a stand-in for the agent.
+//! Tests of whole calls against stub sources and a stub agent.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -12,14 +12,14 @@ use darter_testing::{Origin, Reply, Seen, reply};
 use super::output::OutputError;
 use super::*;
 
-/// What a call did.
+/// The outcome of a call.
 struct Ran {
     got: Result<Got, Failure>,
     events: Vec<String>,
     meter: Meter,
 }
 
-/// A program with the options of both.
+/// A program with the shared options.
 #[derive(clap::Parser)]
 struct Program {
     #[command(flatten)]
@@ -27,7 +27,7 @@ struct Program {
 }
 
 fn options(line: &str) -> Options {
-    // Nothing here asks an agent of this machine.
+    // These tests must not contact a real local agent.
     let line = if line.contains("--agent") {
         line.to_owned()
     } else {
@@ -38,7 +38,7 @@ fn options(line: &str) -> Options {
         .options
 }
 
-/// Gets `url` as `path`.
+/// Downloads `url` to `path`.
 async fn fetch(url: &str, path: &Path, line: &str) -> Ran {
     let (options, meter, events) = (options(line), Meter::default(), Mutex::new(Vec::new()));
     let source: Source = url.parse().unwrap();
@@ -54,7 +54,7 @@ async fn fetch(url: &str, path: &Path, line: &str) -> Ran {
     }
 }
 
-/// Where a request with a range wants to begin.
+/// Returns the start of a request's range.
 fn from(seen: &Seen) -> Option<usize> {
     seen.header("range")?
         .strip_prefix("bytes=")?
@@ -63,7 +63,7 @@ fn from(seen: &Seen) -> Option<usize> {
         .ok()
 }
 
-/// What a source with this version of a file says.
+/// Returns the response of a source with this version of a file.
 fn answer(file: &[u8], tag: &str, seen: &Seen) -> Vec<u8> {
     match from(seen).filter(|from| *from < file.len() && seen.header("if-range") == Some(tag)) {
         Some(from) => {
@@ -87,7 +87,7 @@ fn file(bytes: usize) -> Arc<[u8]> {
     (0..bytes).map(|at| (at * 31 % 251) as u8).collect()
 }
 
-/// Waits until a part holds so many bytes, or, of a call that has ended, until nobody writes it any more.
+/// Waits until a partial file has enough bytes or its writer has finished.
 async fn until(path: &Path, holds: impl Fn(&std::fs::File) -> bool) {
     let part = path.with_file_name("f.darter-part");
     let waited = async {
@@ -155,8 +155,8 @@ async fn a_source_that_breaks_off_is_asked_for_the_rest() {
     );
 }
 
-/// A call that is dropped in the middle, as by Ctrl-C, and another one with a source that has `tag` by then. Gives the ranges
-/// that were asked for.
+/// Drops a call midway, as Ctrl-C would, then runs another against a source that now has `tag`.
+/// Returns the requested ranges.
 async fn interrupted(
     first: Vec<u8>,
     second: Arc<[u8]>,
@@ -175,7 +175,7 @@ async fn interrupted(
         () = until(path, |part| part.metadata().unwrap().len() == 500_000) => {}
     }
     assert!(!path.exists());
-    // The first call's thread still has it for a moment; then it is gone if it is of no use.
+    // The first call's thread holds the file briefly, then deletes it unless it is resumable.
     let part = path.with_file_name("f.darter-part");
     while part.exists() && std::fs::File::open(&part).is_ok_and(|part| part.try_lock().is_err()) {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -206,7 +206,7 @@ async fn the_next_call_goes_on_and_never_mixes_versions() {
         [None, Some(500_000)]
     );
     std::fs::remove_file(&path).unwrap();
-    // Nothing tells versions apart, or not to the byte.
+    // There is no validator, or only a weak one.
     assert_eq!(
         interrupted(half(&[]), old.clone(), "\"1\"", &path).await,
         [None, None]
@@ -296,7 +296,7 @@ async fn a_private_ca_or_none_at_all_is_the_callers_choice() {
         format!("--cacerts {}", ca.display()),
         "--insecure".to_owned(),
     ] {
-        // An agent cannot make these connections, and is not asked.
+        // An agent cannot make these connections, so it is bypassed.
         let ran = fetch(
             &origin.url("/f"),
             &path,
@@ -384,7 +384,7 @@ async fn a_folder_is_left_at_the_first_password_that_is_wrong() {
         })
     })
     .await;
-    // Who gives no password cannot give a wrong one: other files may be for everybody.
+    // Without credentials there is no lockout risk, and other files may be public.
     for (line, refused) in [("-H Authorization:Basic", 1), ("", 6)] {
         let line = format!("-o {} {line}", folder.path().join("out").display());
         let (source, options): (Source, _) = (origin.url("/pool").parse().unwrap(), options(&line));

@@ -1,4 +1,4 @@
-//! Gets one file: through the agent while that helps, then from its source, from the byte where it is.
+//! Downloads one file through the agent. If that fails, it resumes from the source.
 
 use std::time::Duration;
 
@@ -17,83 +17,82 @@ use super::output::{OutputError, Sink, Target};
 use super::progress::Meter;
 use super::share::Shares;
 
-/// How often in a row a source may fail without a byte that is new. A source that is there, and busy or restarting, gets half a
-/// minute.
+/// The most consecutive retries without progress. A busy or restarting source gets half a minute.
 const TRIES_MAX: u32 = 5;
 
-/// The pause after the first failure; each next one is twice as long.
+/// The backoff after the first failure. It doubles each time.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The time over which the agent must not be slower than `--minrate`; what the disk and limits take does not count.
+/// The window for measuring `--minrate`. Time spent on the disk or rate limits does not count.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 
-/// Why a file did not come through the agent.
+/// The reason that a file did not come through the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Straight {
-    /// The caller wants it so.
+    /// The user chose to bypass the agent.
     Asked,
-    /// There is no agent, as he says.
+    /// The user passed `--agent none`.
     NoAgent,
-    /// The agent is not there.
+    /// The agent is unreachable.
     Unreached,
-    /// It had no file to give.
+    /// The agent returned an error status.
     Refused,
-    /// It stopped in the middle.
+    /// The agent's response broke off.
     Broken,
-    /// It gave another file than the expected one.
+    /// The agent's file had the wrong hash.
     Wrong,
 }
 
-/// What happens on the way, for whoever tells it.
+/// An event to report during a transfer.
 #[derive(Debug)]
 pub(super) enum Event<'a> {
     /// The file comes through the agent at this address.
     Agent(&'a str),
-    /// The agent does not help, or not any more.
+    /// The transfer gave up on the agent.
     Left(Straight, &'a Trouble),
-    /// The source is asked.
+    /// The transfer is using the source.
     Source,
-    /// What was there is of another version, or of none that can be told.
+    /// The partial file has a different or unknown version, so the download starts over.
     Anew,
-    /// It goes on behind so many bytes.
+    /// The download resumes after this many bytes.
     GoneOn(u64),
-    /// The source failed, and is asked again.
+    /// The source failed and is being retried.
     Again(&'a Trouble),
 }
 
-/// A file that stands under its name.
+/// A completed download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Got {
     pub(super) bytes: u64,
-    /// Why the agent had no part in it, or not all; none if it had.
+    /// The reason for using the source, or `None` if the agent served everything.
     pub(super) straight: Option<Straight>,
 }
 
-/// Why there is no file.
+/// The reason that a download failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     #[error(transparent)]
     Output(#[from] OutputError),
-    /// The source did not give it.
+    /// The source failed.
     #[error("{trouble}")]
     Source {
         straight: Straight,
         trouble: Trouble,
     },
-    /// The agent did not, and the source was not to be asked.
-    #[error("{why}, and --notbs forbids to ask the source")]
+    /// The agent failed, and falling back to the source is not allowed.
+    #[error("{why}, and --notbs forbids falling back to the source")]
     Forbidden { straight: Straight, why: String },
 }
 
-/// All that a transfer is made with.
+/// The inputs of a transfer.
 pub(super) struct Transfer<'a> {
     pub(super) url: &'a Uri,
     pub(super) headers: HeaderMap,
-    /// By which a part that was left is found again.
+    /// Identifies the partial download for resuming.
     pub(super) identity: String,
     pub(super) target: &'a Target,
     pub(super) options: &'a Options,
-    /// What the file has to hash to.
+    /// The expected hashes.
     pub(super) expected: &'a [Expected],
     /// The agent's address, or why there is none.
     pub(super) agent: Result<&'a str, Straight>,
@@ -104,12 +103,12 @@ pub(super) struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Gets the file.
+    /// Downloads the file.
     pub(super) async fn run(mut self) -> Result<Got, Failure> {
         let expected = self.expected;
         let mut sink = Sink::open(self.target, &self.identity, expected)?;
         let (straight, why) = match self.agent {
-            Err(straight) => (straight, "the agent is not to be asked".to_owned()),
+            Err(straight) => (straight, "the agent is not used".to_owned()),
             Ok(address) => match self.through_agent(address, &mut sink).await {
                 Ok(()) => match sink.publish().await {
                     Ok(bytes) => {
@@ -119,7 +118,7 @@ impl Transfer<'_> {
                         });
                     }
                     Err(OutputError::Wrong(wrong)) if !self.options.notbs => {
-                        // The source may have another file by now than the agent, or the caller is wrong.
+                        // The agent's copy may be stale, or the expected hash may be wrong.
                         let trouble = Trouble::Output(wrong.into());
                         (self.tell)(&Event::Left(Straight::Wrong, &trouble));
                         sink = Sink::open(self.target, &self.identity, expected)?;
@@ -198,7 +197,7 @@ impl Transfer<'_> {
                 (tries, furthest) = (0, sink.position());
             }
             tries += 1;
-            // Who has never given a byte is not waited for.
+            // Do not retry a source that has never responded.
             let hopeless = match &trouble {
                 Trouble::Output(_) => true,
                 Trouble::Changed => false,
@@ -215,7 +214,7 @@ impl Transfer<'_> {
         }
     }
 
-    /// Asks for what is missing, and prepares the file for the answer.
+    /// Requests the missing bytes and prepares the file for the response.
     async fn begin(
         &mut self,
         way: Way<'_>,
@@ -262,7 +261,7 @@ impl Transfer<'_> {
         Ok(answer)
     }
 
-    /// Writes the answer's body as it comes.
+    /// Streams the response body to the file.
     async fn read(
         &mut self,
         way: Way<'_>,
@@ -279,11 +278,11 @@ impl Transfer<'_> {
                 Ok(None) => return Ok(()),
                 Ok(Some(Err(_))) => {
                     return Err(Trouble::Broken(format!(
-                        "the answer of {} broke off",
+                        "the response from {} broke off",
                         who()
                     )));
                 }
-                // Trailers are none of the file's bytes.
+                // Trailers are not part of the file.
                 Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
             };
             waited += asked.elapsed();
@@ -306,12 +305,12 @@ impl Transfer<'_> {
     }
 }
 
-/// Whether a partial answer is the rest of what is held.
+/// Returns whether a partial response continues the held bytes.
 fn continues(said: &HeaderMap, position: u64, version: &FileVersion, sink: &Sink) -> bool {
     let Some((range, total)) = content_range(said) else {
         return false;
     };
-    // A date need not be repeated here (RFC 9110, 15.3.7).
+    // A 206 response need not repeat the date (RFC 9110, 15.3.7).
     let same = match version {
         FileVersion::Tag(_) | FileVersion::Fixed(_) => version.is_of(said),
         FileVersion::Modified(_) => {
@@ -321,8 +320,8 @@ fn continues(said: &HeaderMap, position: u64, version: &FileVersion, sink: &Sink
     same && range == (position..total) && sink.length().is_none_or(|length| length == total)
 }
 
-/// Whether the caller has signed which bytes he wants, as Azure's storage has it. An agent asks for others first, and what it is refused
-/// says nothing about his request then.
+/// Returns whether the request's signature covers its range, as in Azure Storage. The agent
+/// requests other ranges first, so its refusal says nothing about this request.
 fn is_signed(headers: &HeaderMap) -> bool {
     let scheme = headers
         .get(AUTHORIZATION)
@@ -330,7 +329,7 @@ fn is_signed(headers: &HeaderMap) -> bool {
     scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"SharedKey"))
 }
 
-/// Whether a status may be another one in a moment.
+/// Returns whether a status is transient.
 fn is_passing(status: StatusCode) -> bool {
     status.is_server_error()
         || matches!(

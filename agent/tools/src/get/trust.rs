@@ -1,6 +1,6 @@
-//! Whom one call believes: its way to the source, with the CAs that the caller names or, if he insists, with none.
+//! The direct connection to the source, with the user's extra CAs or without verification.
 //!
-//! The agent always verifies, and nothing of it uses this module.
+//! The agent always verifies certificates and never uses this module.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -20,10 +20,10 @@ use url::Url;
 
 use super::options::{Agent, Options};
 
-/// The port of an agent that nobody has configured otherwise.
+/// The default port of an agent's proxy.
 const AGENT_PORT: u16 = 65001;
 
-/// Lets every server be. It proves only that it has the key of the certificate that it shows.
+/// Accepts any certificate. The server only proves that it has the matching key.
 #[derive(Debug)]
 struct Anybody(WebPkiSupportedAlgorithms);
 
@@ -62,7 +62,7 @@ impl ServerCertVerifier for Anybody {
     }
 }
 
-/// The way to the source itself.
+/// Builds the client for direct requests to the source.
 pub(super) fn upstream(options: &Options, url: &Url) -> anyhow::Result<Upstream> {
     let tls = if options.insecure {
         RegistryTls::verified_by(Arc::new(Anybody(
@@ -76,7 +76,7 @@ pub(super) fn upstream(options: &Options, url: &Url) -> anyhow::Result<Upstream>
             .collect();
         RegistryTls::trusting(own.map_err(anyhow::Error::msg)?.concat())?
     };
-    // Straight to the source does not lead through the agent, even where the environment names it as the proxy for all.
+    // Direct requests must bypass the agent, even if the environment names it as the proxy.
     let agent = match &options.agent {
         Agent::At(address) => address
             .rsplit_once(':')

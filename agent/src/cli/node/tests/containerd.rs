@@ -1,4 +1,4 @@
-//! What is written for containerd, and what is refused.
+//! The files and refusals for containerd.
 
 use super::*;
 
@@ -11,7 +11,8 @@ fn containerd_asks_the_agent_and_then_the_registry() {
     );
     let expected = |server: &str| {
         format!(
-            "server = \"{server}\"\n\n[host.\"http://127.0.0.1:65001\"]\ncapabilities = [\"pull\", \"resolve\"]\n"
+            "server = \"{server}\"\n\n[host.\"http://127.0.0.1:65001\"]\ncapabilities = [\"pull\", \
+             \"resolve\"]\n"
         )
     };
     assert_eq!(stage.read(HOSTS), expected("https://registry.example.org"));
@@ -28,7 +29,7 @@ fn containerd_asks_the_agent_and_then_the_registry() {
     );
 }
 
-/// A containerd of another host may take a list of folders for one folder.
+/// Another host's containerd may read a directory list as one path.
 #[test]
 fn hosts_are_found_below_the_list_of_folders_as_well() {
     let (stage, registry) = (Stage::new(), &["registry.example.org"]);
@@ -45,7 +46,7 @@ fn hosts_are_found_below_the_list_of_folders_as_well() {
     );
     stage.undo(Runtime::Containerd).unwrap();
     assert_eq!(stage.everything(), before);
-    // What somebody has put there himself counts, so the agent goes there too.
+    // An operator's own file applies there, so the agent is added to it too.
     let theirs = "server = \"https://registry.example.org\"\n# theirs\n";
     stage.write(&format!("{one}/hosts.toml"), theirs);
     assert_eq!(
@@ -59,7 +60,7 @@ fn hosts_are_found_below_the_list_of_folders_as_well() {
     );
     stage.undo(Runtime::Containerd).unwrap();
     assert_eq!(stage.read(&format!("{one}/hosts.toml")), theirs);
-    // A link that leads elsewhere by now is somebody's.
+    // A link that now points elsewhere is foreign.
     let stage = Stage::new();
     stage.run(Runtime::Containerd, CONFIG, registry).unwrap();
     let link = stage.root.at(Path::new(one));
@@ -133,7 +134,7 @@ fn somebody_s_hosts_stay_as_they_are_behind_the_agent() {
         "{text}"
     );
     assert!(at("server =") < at("[host."), "{text}");
-    // The agent takes the mirror's place, so it is trusted with no more, and gets what the mirror wants to see.
+    // The agent replaces the mirror, so it gets the same capabilities and headers.
     let agent: toml_edit::DocumentMut = text.parse().unwrap();
     let agent = &agent["host"]["http://127.0.0.1:65001"];
     assert_eq!(agent["capabilities"].as_array().unwrap().len(), 1);
@@ -175,7 +176,7 @@ fn a_mirror_is_never_gone_around() {
             &lines,
         );
         assert_eq!(stage.read(file), with(host));
-        // What is printed is what is needed.
+        // The printed configuration is sufficient.
         assert_eq!(
             stage
                 .run(Runtime::Containerd, &lines, &["docker.io"])
@@ -201,7 +202,7 @@ fn a_mirror_is_never_gone_around() {
         stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
         "https://harbor.example asked",
     );
-    // Not everything of a mirror's can come along.
+    // Some mirror settings are unsupported.
     stage.write(
         file,
         &with("https://h.example\"]\nca = \"h.crt\"\nclient = \"us.pem\"\nskip_verify = false"),
@@ -236,7 +237,7 @@ fn a_mirror_is_never_gone_around() {
         stage.run(Runtime::Containerd, CONFIG, &["docker.io"]),
         "allows no host to serve",
     );
-    // What is no mirror needs nothing.
+    // A host that is not a mirror needs no configuration.
     stage.write(
         file,
         "server = \"https://docker.io\"\n[host.\"https://registry-1.docker.io\"]\n",
@@ -256,7 +257,7 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
         "[host.\"http://127.0.0.1:65001\"]",
     );
     let file = |folder: &str| format!("{certs}/{folder}/hosts.toml");
-    // A port in underscores counts for more than one behind a colon.
+    // A port in underscores takes precedence over one after a colon.
     let stage = Stage::new();
     stage.write(&file("10.77.0.1_5000_"), "ca = \"own.crt\"\n");
     stage.write(&file("10.77.0.1:5000"), "# not read\n");
@@ -270,7 +271,7 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
     );
     assert_eq!(stage.read(&file("10.77.0.1:5000")), "# not read\n");
 
-    // What a new file would hide it begins with, and it is no more open.
+    // A new file starts as a copy of the one that it shadows, with no wider permissions.
     let stage = Stage::new();
     let default =
         "# all\nca = [\"a.crt\", \"/b.crt\"] # both\nclient = [[\"c.cert\", \"c.key\"]]\n";
@@ -316,7 +317,8 @@ fn the_folder_that_counts_is_the_one_that_is_written_to() {
         "via: \"https://harbor.example/v2\"",
     );
 
-    // Certificates beside no hosts.toml count until there is one. That of the agent goes with docker's --undo.
+    // Certificates apply until there is a hosts.toml. The agent's is skipped, because docker's
+    // --undo removes it.
     let stage = Stage::new();
     for name in ["ca.crt", "darter.crt", "us.cert", "us.key", "them.cert"] {
         stage.write(
@@ -368,7 +370,7 @@ fn the_containerd_that_a_host_has_is_found() {
                 .collect::<Vec<_>>(),
             [file]
         );
-        // Two are a choice that is not made for anybody.
+        // With two installations, the operator must choose.
         stage.write("/etc/containerd/config.toml", "version = 2\n");
         assert_refused(
             stage.plan(Runtime::Containerd, CONFIG, registry),

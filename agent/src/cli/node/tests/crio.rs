@@ -1,4 +1,4 @@
-//! What is written for CRI-O and podman, and what is refused.
+//! The files and refusals for CRI-O and podman.
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
         (mirror["location"].as_str(), mirror["insecure"].as_bool()),
         (Some("127.0.0.1:65001"), Some(true))
     );
-    // What docker's mirror is unless told serves docker alone.
+    // The default mirror only serves docker.
     for yaml in ["", "registry_mirror: {remote: null}"] {
         assert_refused(
             stage.run(Runtime::Crio, yaml, &[]),
@@ -53,8 +53,10 @@ fn crio_gets_a_mirror_of_the_one_registry_that_is_meant() {
 #[test]
 fn each_registry_has_a_port_of_its_own() {
     let stage = Stage::new();
-    let listener = "registry_mirror:\n  listeners:\n    - {listen: \"127.0.0.1:65002\", remote: \"https://quay.io\"}";
-    // What is printed is what is needed.
+    let listener =
+        "registry_mirror:\n  listeners:\n    - {listen: \"127.0.0.1:65002\", remote: \
+         \"https://quay.io\"}";
+    // The printed configuration is sufficient.
     assert_refused(stage.run(Runtime::Crio, CONFIG, &["quay.io"]), listener);
     let named = "registries: {quay.io: {}, \"10.77.0.1:5000\": {insecure_http: true}}";
     let told = stage
@@ -74,8 +76,8 @@ fn each_registry_has_a_port_of_its_own() {
     assert_eq!(stage.run(Runtime::Crio, &both, &[]).unwrap(), ["written"]);
     let entry = |name: &str, plain: &str, port: u16| {
         format!(
-            "[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{plain}\n[[registry.mirror]]\nlocation = \
-             \"127.0.0.1:{port}\"\ninsecure = true\n"
+            "[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{plain}\n\
+             [[registry.mirror]]\nlocation = \"127.0.0.1:{port}\"\ninsecure = true\n"
         )
     };
     let expected = [
@@ -116,7 +118,7 @@ fn settings_of_others_are_added_to_by_hand() {
 const MAIN: &str = "/etc/containers/registries.conf";
 const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
 
-/// Of the entries that fit an image only the one with the longest prefix holds, and ours would be that.
+/// Only the matching entry with the longest prefix applies, and that would be ours.
 #[test]
 fn rules_for_many_registries_stay_in_force() {
     let (stage, further) = (
@@ -147,7 +149,7 @@ fn rules_for_many_registries_stay_in_force() {
     ] {
         stage.write(MAIN, &format!("[[registry]]\n{rule}\n"));
         assert_refused(stage.plan(Runtime::Crio, CONFIG, &[]), says);
-        // The others are configured, and what an earlier run has written of this one goes.
+        // The others are configured, and this one's entry from an earlier run is removed.
         let plan = stage.plan(Runtime::Crio, &both, &[]).unwrap();
         assert_eq!(plan.left_out, hosts(&["registry.example.org"]));
         assert!(
@@ -221,7 +223,7 @@ fn rules_fit_as_podman_has_it() {
     );
 }
 
-/// What podman reads from version 6 on.
+/// podman reads these files from version 6 on.
 #[test]
 fn settings_of_a_distribution_count_until_the_operator_s_take_their_place() {
     let stage = Stage::new();

@@ -1,4 +1,4 @@
-//! What is written for docker, and what is refused.
+//! The files and refusals for docker.
 
 use super::*;
 
@@ -31,7 +31,7 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
         ["unchanged", "unchanged"]
     );
 
-    // A NO_PROXY that is there holds on.
+    // An existing NO_PROXY is kept.
     stage.write(
         other,
         "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\"\n",
@@ -41,7 +41,7 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_what_it_has() {
         ["written", "unchanged"]
     );
     assert!(!stage.read(drop_in).contains("NO_PROXY"));
-    // Another proxy is not pushed aside, wherever it is set.
+    // Another proxy is never overridden, wherever it is set.
     stage.write(
         other,
         "[Service]\nEnvironment=\"HTTPS_PROXY=http://proxy.corp:3128\"\n",
@@ -160,7 +160,7 @@ fn the_ca_is_named_where_certificates_beside_it_are_not_read() {
         plan.notes
     );
 
-    // The registry's own folder would hide the one for all.
+    // The registry's own directory would shadow the default one.
     let stage = Stage::new();
     let yaml = stage.hijack("registry.example.org");
     stage.write("/etc/docker/certs.d/_default/corp.crt", "");
@@ -229,7 +229,7 @@ fn what_a_restart_of_docker_ends_is_said() {
     assert!(told().contains("Containers keep running"));
 }
 
-/// `HTTPS_PROXY` does not hold for registries without TLS.
+/// `HTTPS_PROXY` does not apply to registries without TLS.
 #[test]
 fn registries_without_tls_go_through_the_agent_as_well() {
     let drop_in = "/etc/systemd/system/docker.service.d/darter.conf";
@@ -258,7 +258,9 @@ fn registries_without_tls_go_through_the_agent_as_well() {
     );
     // They need no CA.
     let stage = Stage::new();
-    let start = "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// \\\n  --insecure-registry 10.77.0.1:5000\n";
+    let start =
+        "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// \\\n  --insecure-registry \
+         10.77.0.1:5000\n";
     stage.write("/lib/systemd/system/docker.service", start);
     assert_eq!(
         stage.run(Runtime::Docker, CONFIG, &[]).unwrap(),
@@ -269,7 +271,7 @@ fn registries_without_tls_go_through_the_agent_as_well() {
         stage.run(Runtime::Docker, CONFIG, &["registry.example.org"]),
         "set hijack",
     );
-    // Another proxy stays.
+    // Another proxy is kept.
     stage.write(
         "/etc/docker/daemon.json",
         r#"{"proxies": {"http-proxy": "http://proxy.corp:3128"}}"#,

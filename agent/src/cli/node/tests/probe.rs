@@ -1,4 +1,4 @@
-//! Whom the agent is asked about, and what follows from its answers.
+//! The probe's requests and its handling of the responses.
 
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
@@ -6,7 +6,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
 
-/// Plays an agent that is ready, and whose upstreams are a registry and a web server with files.
+/// Simulates a ready agent whose upstreams are a registry and a file server.
 async fn agent() -> (SocketAddr, AbortOnDropHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -59,7 +59,7 @@ async fn web_servers_with_files_are_left_out() {
             .at(Path::new("/etc/containerd/certs.d/files.example"))
             .exists()
     );
-    // One that is asked for by name has to be a registry.
+    // A host that is named explicitly must be a registry.
     let named = NodeConfigureArgs {
         registries: hosts(&["files.example"]),
         ..args.clone()
@@ -68,7 +68,7 @@ async fn web_servers_with_files_are_left_out() {
         configure(&named).await,
         "files.example: /v2/ returned 404 Not Found",
     );
-    // An image is asked for although there is nothing to write.
+    // The image is probed even if there is nothing to write.
     let probe = |image: &str| NodeConfigureArgs {
         probe: Some(image.to_owned()),
         ..args.clone()

@@ -1,4 +1,4 @@
-//! What is written for k3s, RKE2 and their kin, and what is refused.
+//! The files and refusals for k3s, RKE2 and similar distributions.
 
 use super::*;
 
@@ -24,20 +24,22 @@ fn lines_are_added_to_what_k3s_is_told() {
         (
             Some("# ours\nconfigs: {}"),
             format!(
-                "# ours\nconfigs: {{}}\nmirrors:\n  \"docker.io\":\n    endpoint:\n      - {agent}\n"
+                "# ours\nconfigs: {{}}\nmirrors:\n  \"docker.io\":\n    endpoint:\n      - \
+                 {agent}\n"
             ),
         ),
         (
             Some("mirrors:\n    # theirs\n    quay.io:\n        endpoint: [https://quay.io]\n"),
             format!(
-                "mirrors:\n    \"docker.io\":\n      endpoint:\n        - {agent}\n    # theirs\n    quay.io:\n        \
-                 endpoint: [https://quay.io]\n"
+                "mirrors:\n    \"docker.io\":\n      endpoint:\n        - {agent}\n    # \
+                 theirs\n    quay.io:\n        endpoint: [https://quay.io]\n"
             ),
         ),
         (
             Some("mirrors:\n  'docker.io':\n    endpoint:\n    # itself\n    - docker.io # last\n"),
             format!(
-                "mirrors:\n  'docker.io':\n    endpoint:\n    # itself\n    - {agent}\n    - docker.io # last\n"
+                "mirrors:\n  'docker.io':\n    endpoint:\n    # itself\n    - {agent}\n    - \
+                 docker.io # last\n"
             ),
         ),
     ] {
@@ -78,9 +80,10 @@ fn a_registry_that_k3s_is_told_nothing_of_needs_no_restart() {
     let own = stage.read("/var/lib/rancher/k3s/agent/etc/containerd/certs.d/docker.io/hosts.toml");
     assert_eq!(
         own,
-        "server = \"https://registry-1.docker.io\"\n\n[host.\"http://127.0.0.1:65001\"]\ncapabilities = [\"pull\", \"resolve\"]\n"
+        "server = \"https://registry-1.docker.io\"\n\n[host.\"http://127.0.0.1:65001\"]\n\
+         capabilities = [\"pull\", \"resolve\"]\n"
     );
-    // k3s writes the file of this one itself, with what it is told of it.
+    // k3s generates this registry's file itself, from `registries.yaml`.
     assert!(stage.read(FILE).contains("harbor.example") && !stage.read(FILE).contains("docker.io"));
     assert_eq!(
         stage.run(Runtime::Containerd, CONFIG, &registries).unwrap(),
@@ -92,8 +95,9 @@ fn a_registry_that_k3s_is_told_nothing_of_needs_no_restart() {
 
 #[test]
 fn what_k3s_asks_instead_of_a_registry_is_kept() {
-    let all = "mirrors:\n  \"*\":\n    endpoint: [\"https://harbor.example\"]\n    rewrite: {\"^(.*)$\": \"hub/$1\"}\nconfigs:\n  \
-               harbor.example: {tls: {ca_file: /h.crt}}\n";
+    let all =
+        "mirrors:\n  \"*\":\n    endpoint: [\"https://harbor.example\"]\n    rewrite: {\"^(.*)$\": \
+         \"hub/$1\"}\nconfigs:\n  harbor.example: {tls: {ca_file: /h.crt}}\n";
     let stage = stage(Some(all));
     let via = "registries:\n  \"docker.io\": {via: \"https://harbor.example/v2\"}";
     let lines = format!("{via}\n  \"harbor.example\": {{ca_file: \"/h.crt\"}}");
@@ -102,8 +106,9 @@ fn what_k3s_asks_instead_of_a_registry_is_kept() {
         &lines,
     );
     stage.run(Runtime::Containerd, via, &["docker.io"]).unwrap();
-    let own = "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"http://127.0.0.1:65001\"\n      - \"https://harbor.example\"\n    \
-               rewrite: {\"^(.*)$\":\"hub/$1\"}\n";
+    let own =
+        "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"http://127.0.0.1:65001\"\n      - \
+         \"https://harbor.example\"\n    rewrite: {\"^(.*)$\":\"hub/$1\"}\n";
     assert_eq!(stage.read(FILE), all.replace("mirrors:\n", own));
 
     for (there, contains) in [

@@ -1,35 +1,36 @@
-//! Loopback addresses for a registry and its agents, so that each has the usual ports to itself.
+//! Assigns loopback addresses to a registry and its agents, so that each can use the default ports.
 //!
-//! All of 127.0.0.0/8 is the host's own on Linux. Where only 127.0.0.1 is, everybody lives there on free ports.
+//! On Linux, all of 127.0.0.0/8 is local. On hosts with only 127.0.0.1, all share that address and
+//! use free ports.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
-/// The ports of an agent that has an address to itself.
+/// The ports of an agent with its own address.
 const PROXY_PORT: u16 = 65_001;
 const PEER_PORT: u16 = 15_001;
 const GOSSIP_PORT: u16 = 8002;
 const ADMIN_PORT: u16 = 15_003;
 
-/// Networks of 256 addresses below 127.77.0.0, one for each cluster that runs at the same time.
+/// The /24 networks in 127.77.0.0/16, one for each concurrent cluster.
 const NETWORKS: std::ops::RangeInclusive<u8> = 0..=255;
 
-/// The port by which a network is claimed: whoever listens there, at the registry's address, has it.
+/// A cluster claims a network by listening on this port at the registry's address.
 const CLAIM_PORT: u16 = PROXY_PORT;
 
-/// How often a free port is looked for: it must be free for TCP and UDP.
+/// The attempts to find a port that is free for both TCP and UDP.
 const PORT_TRIES: usize = 100;
 
-/// A range of addresses that no other cluster of this machine uses while it is held.
+/// An address range reserved for one cluster on this machine.
 #[derive(Debug)]
 pub struct Subnet {
-    /// The third part of the addresses; `None` where only 127.0.0.1 works.
+    /// The third octet, or `None` if only 127.0.0.1 works.
     network: Option<u8>,
     _claim: Option<TcpListener>,
 }
 
-/// Where an agent listens.
+/// An agent's listen addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
     /// For container runtimes.
@@ -43,10 +44,10 @@ pub struct Addresses {
 }
 
 impl Subnet {
-    /// Takes a range that is free.
+    /// Claims a free range.
     ///
     /// # Errors
-    /// If all are taken.
+    /// Fails on an unexpected socket error. If all ranges are taken, it falls back to 127.0.0.1.
     pub fn claim() -> io::Result<Self> {
         for network in NETWORKS {
             match TcpListener::bind((host(Some(network), 1), CLAIM_PORT)) {
@@ -66,21 +67,21 @@ impl Subnet {
                 Err(error) => return Err(error),
             }
         }
-        // Perhaps something listens on that port at every address.
+        // Another process may be listening on that port on all addresses.
         Ok(Self {
             network: None,
             _claim: None,
         })
     }
 
-    /// The address that is meant for the registry.
+    /// Returns the address for the registry.
     #[must_use]
     pub fn registry(&self) -> IpAddr {
         host(self.network, 1)
     }
 
-    /// Addresses for `count` agents, at most 253: the usual ports where they are free, others where not, but none that the
-    /// registry listens on, since an agent dials no port of its own on its own host.
+    /// Returns addresses for up to 253 agents, preferring the default ports. The registry's port is
+    /// excluded, because an agent never dials one of its own ports on its own host.
     pub(super) fn agents(&self, count: usize, registry: u16) -> io::Result<Vec<Addresses>> {
         let mut taken = BTreeSet::new();
         let last_parts = 2..=u8::MAX - 1;
@@ -110,8 +111,8 @@ impl Addresses {
     }
 }
 
-/// A port of `ip` that is free for TCP and UDP, not `registry`, and not in `taken`, which it is added to. Nothing holds it: another
-/// process may still be quicker, and then the agent says so.
+/// Finds a port on `ip` that is free for TCP and UDP, is not `registry` and is not in `taken`, and
+/// adds it to `taken`. The port is not reserved, so the agent may still report a conflict.
 fn free(
     ip: IpAddr,
     preferred: u16,

@@ -1,4 +1,4 @@
-//! One agent's process: starting, asking, stopping, killing.
+//! Starts, queries, stops and kills one agent process.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,18 +18,18 @@ use tokio::process::{Child, Command};
 use super::Addresses;
 use crate::client::Client;
 
-/// How long an agent may take to leave after SIGTERM. A pull that is going on is given a few seconds.
+/// The time allowed for an agent to exit after SIGTERM. A running pull gets a few seconds.
 const LEAVE_MAX: Duration = Duration::from_secs(10);
 
 /// How much of its log is shown when an agent fails.
 const LOG_TAIL_BYTES: u64 = 4096;
 
-/// What an agent's `/api/v1/sources` says: where its blob bytes came from.
+/// The response of `/api/v1/sources`: the sources of an agent's blob bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct Sources {
     /// From registries.
     pub registry_bytes: u64,
-    /// From peers, by their name or the address of their peer port.
+    /// From each peer, by name or peer address.
     #[serde(default)]
     pub peers: BTreeMap<String, u64>,
 }
@@ -63,57 +63,57 @@ impl Agent {
         }
     }
 
-    /// Its name, `agent-1` and on.
+    /// Returns the name, such as `agent-1`.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Where it listens.
+    /// Returns the listen addresses.
     #[must_use]
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
     }
 
-    /// What a client must trust to be served by it as the registry.
+    /// Returns a TLS configuration that trusts this agent's hijack CA.
     #[must_use]
     pub fn tls(&self) -> Arc<rustls::ClientConfig> {
         Arc::clone(&self.tls)
     }
 
-    /// Its configuration file.
+    /// Returns the path of the configuration file.
     #[must_use]
     pub fn config_file(&self) -> PathBuf {
         self.home.join("darter.yaml")
     }
 
-    /// Its cache.
+    /// Returns the cache directory.
     #[must_use]
     pub fn cache_dir(&self) -> PathBuf {
         self.home.join("cache")
     }
 
-    /// What it wrote to its standard output and error, over all its lives.
+    /// Returns the file that collects stdout and stderr across restarts.
     #[must_use]
     pub fn log_file(&self) -> PathBuf {
         self.home.join("log")
     }
 
-    /// The process; `None` when it is stopped.
+    /// Returns the process ID, or `None` if the agent is stopped.
     #[must_use]
     pub fn process_id(&self) -> Option<u32> {
         self.child.as_ref().and_then(Child::id)
     }
 
-    /// Starts the process, for the first time or again after [`Agent::stop`] or [`Agent::kill`].
+    /// Starts the process, or restarts it after [`Agent::stop`] or [`Agent::kill`].
     ///
     /// # Errors
-    /// If the log cannot be written or the binary not be run.
+    /// Fails if the log cannot be opened or the binary cannot be run.
     pub fn start(&mut self) -> anyhow::Result<()> {
         self.start_with(&[])
     }
 
-    /// Starts the process with more in its environment than there is in this one's.
+    /// Starts the process with additional environment variables.
     ///
     /// # Errors
     /// As [`Agent::start`].
@@ -127,8 +127,7 @@ impl Agent {
         let (out, err) = log.with_context(|| format!("cannot write {}", path.display()))?;
         let mut command = Command::new(&self.program);
         command.arg("agent").arg("--config").arg(self.config_file());
-        // What the person at the keyboard configured for an agent of his own is not meant for these, except how much he
-        // wants to read.
+        // The user's settings for a real agent do not apply here, except for the log filter.
         let own = |name: &str| name.starts_with("DARTER_") && name != "DARTER_LOG";
         for (name, _) in std::env::vars_os().filter(|(name, _)| own(&name.to_string_lossy())) {
             command.env_remove(name);
@@ -147,33 +146,33 @@ impl Agent {
         Ok(())
     }
 
-    /// Asks the process to leave and waits for it; kills it if it takes too long.
+    /// Sends SIGTERM and waits for the process, killing it after a timeout.
     pub async fn stop(&mut self) {
         let Some(child) = &mut self.child else { return };
-        // The id is there until the process has been waited for, so it is no other's.
+        // The ID cannot be reused until the process is reaped.
         if let Some(id) = child
             .id()
             .and_then(|id| i32::try_from(id).ok())
             .and_then(Pid::from_raw)
         {
-            // It fails only if the process has just ended.
+            // This only fails if the process has just exited.
             let _ = kill_process(id, Signal::TERM);
         }
         if tokio::time::timeout(LEAVE_MAX, child.wait()).await.is_err() {
-            tracing::warn!(agent = self.name, "it did not leave, so it is killed");
+            tracing::warn!(agent = self.name, "killing an agent that did not exit in time");
         }
         self.kill().await;
     }
 
-    /// Kills the process as a crash would, and waits for its end.
+    /// Kills the process to simulate a crash, and waits for it.
     pub async fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It fails only if the process has ended.
+            // This only fails if the process has already exited.
             let _ = child.kill().await;
         }
     }
 
-    /// Whether the process runs.
+    /// Fails if the process has exited.
     pub(super) fn running(&mut self) -> anyhow::Result<()> {
         let exited = self
             .child
@@ -189,7 +188,7 @@ impl Agent {
         }
     }
 
-    /// Whether it is ready and counts `members` members, itself included; if not, what is missing.
+    /// Checks that the agent is ready and knows `members` members, including itself.
     pub(super) async fn joined(&self, members: u64) -> anyhow::Result<()> {
         self.admin("/readyz").await?;
         match self.metric("darter_members").await? {
@@ -198,10 +197,10 @@ impl Agent {
         }
     }
 
-    /// The value of an unlabelled counter or gauge in `/metrics`.
+    /// Returns the value of an unlabelled counter or gauge in `/metrics`.
     ///
     /// # Errors
-    /// If the agent does not answer or does not have it.
+    /// Fails if the request fails or the metric is missing.
     pub async fn metric(&self, name: &str) -> anyhow::Result<u64> {
         const PATH: &str = "/metrics";
         let body = self.admin(PATH).await?;
@@ -209,17 +208,17 @@ impl Agent {
         value.ok_or_else(|| self.unanswered(PATH, format!("{name} is missing")))
     }
 
-    /// Where its blob bytes came from.
+    /// Returns the sources of the agent's blob bytes.
     ///
     /// # Errors
-    /// If the agent does not answer with that.
+    /// Fails if the request fails or the response is invalid.
     pub async fn sources(&self) -> anyhow::Result<Sources> {
         const PATH: &str = "/api/v1/sources";
         let body = self.admin(PATH).await?;
         serde_json::from_slice(&body).map_err(|error| self.unanswered(PATH, error))
     }
 
-    /// The last lines of its log.
+    /// Returns the last lines of the log.
     #[must_use]
     pub fn log_tail(&self) -> String {
         tail(&self.log_file()).unwrap_or_else(|error| format!("(no log: {error})"))
@@ -240,7 +239,7 @@ impl Agent {
     }
 }
 
-/// The value of an unlabelled sample in the text format of OpenMetrics.
+/// Finds an unlabelled sample in OpenMetrics text.
 fn sample(text: &str, name: &str) -> Option<u64> {
     let value = text
         .lines()
@@ -256,7 +255,7 @@ fn tail(path: &Path) -> std::io::Result<String> {
     file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
     let cut = length > LOG_TAIL_BYTES;
-    // What is left of the first line says nothing.
+    // Drop the partial first line.
     let text = if cut {
         text.split_once('\n')
             .map_or(text.as_ref(), |(_, rest)| rest)
@@ -273,13 +272,15 @@ mod tests {
 
     #[test]
     fn samples_are_found_by_their_whole_name() {
-        let text = "# HELP darter_members Live members.\n# TYPE darter_members gauge\ndarter_members 3\n\
-                    darter_members_max 9\ndarter_pieces_total{source=\"Peer\"} 4\ndarter_x_bytes_total 7 123.4\n# EOF\n";
+        let text =
+            "# HELP darter_members Live members.\n# TYPE darter_members gauge\ndarter_members 3\n\
+             darter_members_max 9\ndarter_pieces_total{source=\"Peer\"} 4\ndarter_x_bytes_total 7 \
+             123.4\n# EOF\n";
         assert_eq!(sample(text, "darter_members"), Some(3));
         assert_eq!(sample(text, "darter_x_bytes_total"), Some(7));
         assert_eq!(sample(text, "darter_pieces_total"), None);
         assert_eq!(sample(text, "darter"), None);
-        // The real exposition, so that a change of the format is noticed.
+        // Use the real exposition, to notice format changes.
         let metrics = darter_common::metrics::Metrics::default();
         metrics.members.set(5);
         metrics.registry_bytes.inc_by(1 << 40);

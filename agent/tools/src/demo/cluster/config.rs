@@ -10,10 +10,10 @@ use super::Addresses;
 /// The cluster's name in every agent's configuration.
 const CLUSTER: &str = "demo";
 
-/// What stands in one agent's file.
+/// The inputs for one agent's file.
 pub(super) struct Rendered<'a> {
     pub(super) name: &'a str,
-    /// Absolute; certificate, key and cache are in it.
+    /// The absolute directory for the certificate, key and cache.
     pub(super) home: &'a Path,
     pub(super) secret_file: &'a Path,
     pub(super) own: &'a Addresses,
@@ -48,7 +48,7 @@ impl Rendered<'_> {
             "gossip": {"listen": self.own.gossip},
             "admin": {"listen": self.own.admin},
             "discovery": discovery,
-            // The caches live for minutes; a disk that is nearly full need not stop a demonstration that fits on it.
+            // The caches last only minutes, so a nearly full disk is fine as long as the demo fits.
             "cache": {"dir": self.home.join("cache"), "min_free": "0%"},
             "hijack": {
                 "cert": self.home.join("hijack.crt"),
@@ -62,7 +62,8 @@ impl Rendered<'_> {
     }
 }
 
-/// Puts `over` on top of `base`: mappings are merged, anything else is replaced, and nothing is nothing.
+/// Merges `over` into `base`. Mappings merge recursively, null is ignored, and other values
+/// replace.
 fn lay_over(base: &mut Value, over: &Value) {
     match (base, over) {
         (_, Value::Null) => {}
@@ -103,7 +104,7 @@ mod tests {
         };
         let yaml = rendered.yaml().unwrap();
         let value: Value = serde_saphyr::from_str(&yaml).unwrap();
-        // Nothing that is text may come back as a number or a truth.
+        // Strings must not come back as numbers or booleans.
         assert_eq!(value, rendered.value(), "{yaml}");
         value
     }
@@ -146,7 +147,9 @@ mod tests {
 
     #[test]
     fn overrides_replace_what_they_name_and_nothing_else() {
-        let over = json!({"cache": {"max_size": "64MiB"}, "hijack": {"hosts": []}, "verify": "before_stream"});
+        let over = json!({
+            "cache": {"max_size": "64MiB"}, "hijack": {"hosts": []}, "verify": "before_stream"
+        });
         let value = rendered(&[addresses(2)], None, &over);
         let expected =
             json!({"dir": "/demo/a home/agent-1/cache", "min_free": "0%", "max_size": "64MiB"});

@@ -1,4 +1,4 @@
-//! The life of processes, with shell scripts in the place of agents: what happens when an agent fails.
+//! Tests of process handling, with shell scripts that simulate failing agents.
 
 #![allow(clippy::unwrap_used)]
 
@@ -6,10 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
 
-/// Long enough that no loaded machine takes it for lateness, where nothing is late.
+/// A timeout that does not expire by accident on a loaded machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A directory with a program in it that does `script`.
+/// Creates a directory with a program that runs `script`.
 fn program(script: &str) -> (TempDir, PathBuf) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("program");
@@ -22,7 +22,8 @@ fn cluster(program: PathBuf) -> anyhow::Result<Cluster> {
     let is_busy = |error: &io::Error| error.kind() == io::ErrorKind::ExecutableFileBusy;
     loop {
         match start(program.clone()) {
-            // A test beside this one forks while the script is still open for writing; it closes it at once.
+            // A parallel test may fork while the script is open for writing. The child closes it at
+            // once.
             Err(error) if error.downcast_ref().is_some_and(is_busy) => {}
             started => return started,
         }
@@ -85,7 +86,7 @@ async fn stopping_ends_the_processes_and_removes_the_files() {
         .collect();
     cluster.stop().await.unwrap();
     assert!(!directory.exists());
-    // Waited for, so not even a zombie has the number.
+    // The process was reaped, so not even a zombie has its ID.
     assert!(
         ids.iter()
             .all(|id| !Path::new(&format!("/proc/{id}/exe")).exists())
@@ -126,7 +127,7 @@ async fn what_cannot_be_run_is_said() {
         let refused = Cluster::start(&options, &subnet).unwrap_err();
         assert_eq!(
             refused.to_string(),
-            format!("{agents} agents: it takes 1 to 64")
+            format!("cannot start {agents} agents: the range is 1 to 64")
         );
     }
 }

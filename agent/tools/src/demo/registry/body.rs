@@ -1,4 +1,4 @@
-//! Bodies of answers: a few held bytes, or a blob made chunk by chunk as the connection takes it.
+//! Response bodies: a small buffer, or a blob that is generated chunk by chunk.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -16,13 +16,13 @@ use tokio::time::{Instant, Sleep};
 use super::super::image::Blob;
 use super::stats::OnItsWay;
 
-/// Made at a time: a few times a TLS record, little memory for each connection.
+/// The chunk size: a few TLS records, which keeps the memory per connection low.
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// With a rate, chunks become due this often, so that a slow blob trickles instead of jerking.
+/// The chunk frequency under a rate limit, so that a slow blob arrives smoothly.
 const CHUNKS_PER_SECOND: u64 = 50;
 
-/// Bytes that count themselves when the connection has taken them.
+/// A buffer that counts its bytes as the connection consumes them.
 #[derive(Debug)]
 pub(super) struct Chunk {
     bytes: Bytes,
@@ -46,7 +46,7 @@ impl Buf for Chunk {
     }
 }
 
-/// The rate of one blob, shared by its readers: a point in time until which it is spoken for.
+/// A blob's rate limit, shared by its readers and tracked as the next free instant.
 #[derive(Debug)]
 pub(super) struct Pace {
     bytes_per_second: NonZeroU64,
@@ -61,7 +61,7 @@ impl Pace {
         }
     }
 
-    /// Books the time that `bytes` take and returns its end, when they may go.
+    /// Reserves the time for `bytes` and returns when they may be sent.
     fn book(&self, bytes: u64) -> Instant {
         let mut free = lock(&self.free);
         let start = (*free).max(Instant::now());
@@ -74,7 +74,7 @@ impl Pace {
     }
 }
 
-/// What an answer carries.
+/// A response body.
 pub(super) enum Answer {
     /// Bytes that are not counted.
     Held(Option<Bytes>),
@@ -85,17 +85,17 @@ pub(super) enum Answer {
 /// A range of a blob as a response's body.
 pub(super) struct Part {
     pub(super) blob: Blob,
-    /// What is still to be made.
+    /// The range that is still to be generated.
     pub(super) left: Range<u64>,
-    /// The byte that is served wrong.
+    /// The offset of the byte to corrupt.
     pub(super) wrong: Option<u64>,
     pub(super) pace: Option<Arc<Pace>>,
-    /// When the next chunk may go, if there is a rate and it is booked.
+    /// The timer for the next chunk under a rate limit.
     pub(super) due: Option<Pin<Box<Sleep>>>,
-    /// Set once the last byte is made, where this is the whole blob.
+    /// A flag to set after the last byte, if this is the whole blob.
     pub(super) warms: Option<Arc<AtomicBool>>,
     pub(super) taken: Arc<AtomicU64>,
-    /// Counted until the body is dropped.
+    /// Counts this response as open until the body is dropped.
     pub(super) _open: OnItsWay,
 }
 
@@ -138,7 +138,7 @@ impl Part {
             return bytes;
         };
         let mut bytes = Vec::from(bytes);
-        // A chunk is at most CHUNK_BYTES long, and the byte lies in it.
+        // The byte is inside this chunk, which is at most CHUNK_BYTES long.
         bytes[(wrong - range.start) as usize] ^= 1;
         bytes.into()
     }

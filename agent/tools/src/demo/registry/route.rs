@@ -1,4 +1,4 @@
-//! From a request to its answer: the pull side of the OCI distribution specification, v1.1.
+//! Handles requests for the pull side of the OCI distribution specification, v1.1.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::client::MANIFEST_TYPE;
 const API_VERSION: &str = "docker-distribution-api-version";
 const CONTENT_DIGEST: &str = "docker-content-digest";
 
-/// A status, and what the specification has in the body of an error: its code, and a message.
+/// An error response: its status, code and message.
 type Refusal = (StatusCode, &'static str, &'static str);
 
 const BLOB_UNKNOWN: Refusal = (
@@ -65,14 +65,14 @@ const UNSUPPORTED: Refusal = (
     "this registry only serves pulls",
 );
 
-/// Whether the body is wanted too.
+/// Whether to send the body.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Want {
     Body,
     Head,
 }
 
-/// Answers one request.
+/// Handles one request.
 pub(super) fn respond<B>(shared: &Shared, request: &Request<B>) -> Response<Answer> {
     let want = match *request.method() {
         Method::GET => Want::Body,
@@ -122,7 +122,7 @@ pub(super) fn respond<B>(shared: &Shared, request: &Request<B>) -> Response<Answ
     if path.is_empty() || path == "/" {
         return held(Response::builder(), "application/json", "{}".into(), want);
     }
-    // A repository's name may have slashes in it, the other two parts may not.
+    // Only the repository name can contain slashes.
     let mut parts = path.rsplitn(3, '/');
     let (last, kind, name) = (parts.next(), parts.next(), parts.next());
     let repository = name.and_then(|name| shared.repositories.get(name.trim_start_matches('/')));
@@ -166,7 +166,7 @@ fn manifest(
     held(identified(&digest), MANIFEST_TYPE, manifest.clone(), want)
 }
 
-/// How long a GET of a blob waits for the registry to have it.
+/// Returns the additional delay for a blob GET.
 pub(super) fn blob_delay<B>(shared: &Shared, request: &Request<B>) -> Duration {
     let blob = *request.method() == Method::GET && request.uri().path().contains("/blobs/");
     if blob {
@@ -268,14 +268,14 @@ fn part(shared: &Shared, served: &Arc<ServedBlob>, range: Range<u64>) -> Part {
     }
 }
 
-/// What a `Range` header comes to, by RFC 9110 section 14.
+/// The meaning of a `Range` header, according to RFC 9110 section 14.
 #[derive(Debug, PartialEq, Eq)]
 enum Asked {
-    /// No range, one that is malformed or of several parts, or one on condition of another version.
+    /// The range is missing, malformed, multipart, or conditional on another version.
     Whole,
-    /// These bytes, at least one.
+    /// A non-empty range.
     Part(Range<u64>),
-    /// Well formed, but the blob has none of it.
+    /// The range is well formed but unsatisfiable.
     Nothing,
 }
 

@@ -1,4 +1,4 @@
-//! What the registry counts: for each blob who asked for which bytes and how many of them left.
+//! The registry's counters: the ranges requested and the bytes sent for each blob.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,25 +9,25 @@ use darter_tracker::Digest;
 
 use darter_common::lock::lock;
 
-/// Requests that are remembered one by one for each blob; a test asks for far fewer. Those beyond are counted in the
-/// sums only.
+/// The most requests to record individually per blob, far more than a test makes. Further ones only
+/// count towards the totals.
 const REQUESTS_MAX: usize = 65_536;
 
-/// Everything since the start.
+/// All counters since the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stats {
-    /// By digest; every blob of every image is there, asked for or not.
+    /// The counters of every blob by digest, including blobs that were never requested.
     pub blobs: BTreeMap<Digest, BlobStats>,
-    /// GET and HEAD of manifests that were answered with one.
+    /// Successful GET and HEAD requests for manifests.
     pub manifests: u64,
     /// Requests answered 401.
     pub unauthorized: u64,
-    /// Answers with bytes of blobs that were on their way at the same moment, at the most.
+    /// The peak number of concurrent blob responses.
     pub blob_gets_at_once: u64,
 }
 
 impl Stats {
-    /// Body bytes of all blobs that the connections took.
+    /// Returns the body bytes sent for all blobs.
     #[must_use]
     pub fn blob_bytes(&self) -> u64 {
         self.blobs.values().map(|blob| blob.body_bytes).sum()
@@ -39,7 +39,7 @@ impl Stats {
         self.blobs.values().map(|blob| blob.gets).sum()
     }
 
-    /// GETs of blobs whose answer has not got out to its end: cut, or still on its way.
+    /// Returns the number of blob GETs that were aborted or are still running.
     #[must_use]
     pub fn blob_cuts(&self) -> u64 {
         let served = self.blobs.values().flat_map(|blob| &blob.served);
@@ -55,21 +55,21 @@ impl Stats {
     }
 }
 
-/// One blob's share.
+/// The counters of one blob.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BlobStats {
     /// GETs answered 200 or 206.
     pub gets: u64,
     /// HEADs answered 200.
     pub heads: u64,
-    /// Body bytes that the connections took.
+    /// The body bytes sent.
     pub body_bytes: u64,
-    /// The GETs, in the order of their answers; at most the first 65,536.
+    /// The first 65,536 GETs, in response order.
     pub served: Vec<Served>,
 }
 
 impl BlobStats {
-    /// How many of the bytes had been sent before: 0 when each left once at the most.
+    /// Returns the number of bytes that were sent again after their first time.
     #[must_use]
     pub fn repeated_bytes(&self) -> u64 {
         let mut sent: Vec<Range<u64>> = self.served.iter().map(Served::sent_range).collect();
@@ -82,7 +82,7 @@ impl BlobStats {
         repeated
     }
 
-    /// How often bytes of `range` were sent: the number of answers that got at least one of them out.
+    /// Returns the number of responses that sent at least one byte of `range`.
     #[must_use]
     pub fn times_sent(&self, range: &Range<u64>) -> usize {
         let overlaps = |sent: Range<u64>| sent.start.max(range.start) < sent.end.min(range.end);
@@ -93,24 +93,24 @@ impl BlobStats {
     }
 }
 
-/// One answered GET of a blob.
+/// One blob GET.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Served {
-    /// The bytes that the answer covers: the asked range, or the whole blob.
+    /// The range of the response: the requested one, or the whole blob.
     pub range: Range<u64>,
-    /// How many of them, from its start, the connection took.
+    /// The bytes sent, counted from the start of the range.
     pub sent_bytes: u64,
 }
 
 impl Served {
-    /// The bytes that left.
+    /// Returns the range that was sent.
     #[must_use]
     pub fn sent_range(&self) -> Range<u64> {
         self.range.start..self.range.start + self.sent_bytes
     }
 }
 
-/// Counts that belong to no blob.
+/// Counters that are not per blob.
 #[derive(Debug, Default)]
 pub(super) struct Totals {
     pub(super) manifests: AtomicU64,
@@ -118,14 +118,14 @@ pub(super) struct Totals {
     open: Arc<Open>,
 }
 
-/// Answers with bytes of blobs that are on their way, and the most that were.
+/// The current and peak numbers of open blob responses.
 #[derive(Debug, Default)]
 struct Open {
     now: AtomicU64,
     most: AtomicU64,
 }
 
-/// One of them, until it is dropped.
+/// A guard that counts one open response.
 #[derive(Debug)]
 pub(super) struct OnItsWay(Arc<Open>);
 
@@ -136,7 +136,7 @@ impl Drop for OnItsWay {
 }
 
 impl Totals {
-    /// Counts an answer as being on its way until what is returned is dropped.
+    /// Counts a response as open until the guard is dropped.
     pub(super) fn on_its_way(&self) -> OnItsWay {
         let now = self.open.now.fetch_add(1, Ordering::Relaxed) + 1;
         self.open.most.fetch_max(now, Ordering::Relaxed);
@@ -163,7 +163,7 @@ pub(super) struct BlobCount {
 #[derive(Debug, Default)]
 struct Gets {
     count: u64,
-    /// Sent by the answers that are not in `answers`.
+    /// The bytes sent by responses that are not in `answers`.
     unlisted: Arc<AtomicU64>,
     answers: Vec<(Range<u64>, Arc<AtomicU64>)>,
 }
@@ -173,7 +173,7 @@ impl BlobCount {
         self.heads.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Notes an answer and returns what its body adds the sent bytes to.
+    /// Records a response and returns its counter of sent bytes.
     pub(super) fn answer(&self, range: Range<u64>) -> Arc<AtomicU64> {
         let mut gets = lock(&self.gets);
         gets.count += 1;

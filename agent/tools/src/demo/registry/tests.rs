@@ -1,4 +1,4 @@
-//! The registry over real sockets, asked by the client of this module's sibling.
+//! Tests the registry over real sockets, with this crate's client.
 
 #![allow(clippy::unwrap_used)]
 
@@ -467,7 +467,7 @@ async fn a_client_that_hangs_up_is_charged_with_little_more_than_it_read() {
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut read = vec![0; 1 << 20];
     stream.read_exact(&mut read).await.unwrap();
-    // The registry goes on until the buffers are full; the bound holds from the first moment to the last.
+    // The registry keeps sending until the buffers are full. The bound holds throughout.
     let bound = (read.len() + (1 << 20)) as u64;
     drop(stream);
     let end = Instant::now() + DEADLINE;

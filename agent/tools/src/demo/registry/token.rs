@@ -1,4 +1,4 @@
-//! Bearer tokens as registries give them: JSON web tokens (RFC 7519) that say when they end. Nobody signs these.
+//! Bearer tokens like a registry's: JSON web tokens (RFC 7519) with an expiry, but unsigned.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use super::Shared;
 
-/// Where tokens are given.
+/// The token endpoint.
 pub(super) const PATH: &str = "/token";
 
 #[derive(Serialize, Deserialize)]
 struct Claims {
-    /// Milliseconds from the registry's start to the making of the token.
+    /// The issue time, in milliseconds since the registry started.
     made: u64,
-    /// Its end for others, in seconds since 1970.
+    /// The expiry for clients, in seconds since 1970.
     exp: u64,
 }
 
-/// A token server's answer.
+/// Returns a token server's response.
 pub(super) fn make(started: Instant, life: Duration) -> String {
     let end = SystemTime::now() + life;
     let exp = end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -34,7 +34,7 @@ pub(super) fn make(started: Instant, life: Duration) -> String {
     serde_json::json!({"token": token}).to_string()
 }
 
-/// Whether an `Authorization` holds a token that is still good.
+/// Returns whether an `Authorization` header has an unexpired token.
 pub(super) fn is_good(given: Option<&str>, life: Duration, started: Instant) -> bool {
     let claims = given.and_then(|given| given.strip_prefix("Bearer ")?.split('.').nth(1));
     let claims = claims.and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
@@ -47,7 +47,7 @@ pub(super) fn is_good(given: Option<&str>, life: Duration, started: Instant) -> 
     })
 }
 
-/// What the registry asks for.
+/// Returns the `WWW-Authenticate` challenge.
 pub(super) fn challenge<B>(shared: &Shared, request: &Request<B>) -> String {
     if shared.options.token_life.is_none() || request.uri().path() == PATH {
         return "Basic realm=\"demo registry\"".to_owned();

@@ -1,4 +1,4 @@
-//! `logs/dfclient.log` below `--home`, with v1's lines.
+//! `logs/dfclient.log` in `--home`, in v1's format.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -11,7 +11,7 @@ use darter_common::terminal;
 
 use super::log_file;
 
-/// How much a line matters.
+/// The severity of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Level {
     Debug,
@@ -28,13 +28,13 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// Opens it. A download does not fail for want of a log; that it has none is said.
+    /// Opens the log. A failure is reported but does not stop the download.
     pub(super) fn open(home: &Path, sign: &str, verbose: bool, console: bool) -> Self {
         let path = log_file(home);
         let file = LogFile::open(&path);
         let file = file
             .inspect_err(|error| {
-                terminal::complain(&format!("no log in {}: {error}", path.display()))
+                terminal::complain(&format!("cannot open the log {}: {error}", path.display()))
             })
             .ok();
         Self {
@@ -61,7 +61,7 @@ impl Log {
             message.replace(['\n', '\r'], " ")
         );
         if let Some(file) = &self.file {
-            // In one piece, since other calls write there, too. A full disk shows elsewhere.
+            // Use one write, because other calls share the file. A full disk is reported elsewhere.
             let _ = lock(file).write_all(format!("{line}\n").as_bytes());
         }
         if self.console {
@@ -70,7 +70,7 @@ impl Log {
     }
 }
 
-/// The time in UTC, as in `2026-12-21 12:00:00.000`, as far as wanted.
+/// Returns the first `characters` of the UTC time, formatted as `2026-12-21 12:00:00.000`.
 pub(super) fn now(characters: usize) -> String {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
     time.chars()

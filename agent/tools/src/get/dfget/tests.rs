@@ -21,10 +21,14 @@ fn the_definition_is_sound() {
 #[test]
 fn v1_s_flags_are_taken() {
     for line in [
-        "-u http://h/f -o /x/f -s 20M --minrate 64KB --totallimit 40MB -e 5m -i id -p cdn -f a&b -b --console --verbose",
-        "--url=http://h/f --output=f --locallimit=20971520 --timeout=1h30m0s --md5=900150983cd24fb0d6963f7d28e17f72",
-        "-u http://h/f --callsystem x --cacerts a,b --header Accept:* --header Host:abc -n 127.0.0.1:8002=1 --insecure=true",
-        "-u http://h/f --notbs --dfdaemon --clientqueue 6 --home /x --ip 127.0.0.1 --port 15001 --expiretime 3m0s --alivetime 5m",
+        "-u http://h/f -o /x/f -s 20M --minrate 64KB --totallimit 40MB -e 5m -i id \
+         -p cdn -f a&b -b --console --verbose",
+        "--url=http://h/f --output=f --locallimit=20971520 --timeout=1h30m0s \
+         --md5=900150983cd24fb0d6963f7d28e17f72",
+        "-u http://h/f --callsystem x --cacerts a,b --header Accept:* --header Host:abc \
+         -n 127.0.0.1:8002=1 --insecure=true",
+        "-u http://h/f --notbs --dfdaemon --clientqueue 6 --home /x --ip 127.0.0.1 --port 15001 \
+         --expiretime 3m0s --alivetime 5m",
         "version",
         "server --data /x --port 15001 --alivetime 5m0s",
     ] {

@@ -1,4 +1,5 @@
-//! Files of the caller's own in a folder that others may write to, whatever the system itself forbids there.
+//! Opens the user's own files safely in a shared directory, without relying on the system's
+//! protections.
 
 use std::fs::File;
 use std::io;
@@ -8,33 +9,33 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-/// A link could lead to any file of the caller's, and a FIFO would block the open for ever.
+/// A symlink could point to any of the user's files, and a FIFO would block the open forever.
 const FLAGS: OFlags = OFlags::NOFOLLOW
     .union(OFlags::NONBLOCK)
     .union(OFlags::CLOEXEC);
 
-/// What has a name.
+/// The entry found at a path.
 #[derive(Debug)]
 pub(super) enum There {
     Nothing,
     Own(File),
-    /// It is neither to be written nor to be believed.
+    /// A foreign entry, which must not be written or trusted.
     Foreign,
 }
 
-/// Opens what has a name; `access` says for what.
+/// Opens a path with the given `access` if it is the user's own file.
 pub(super) fn look(path: &Path, access: OFlags) -> io::Result<There> {
     let file = match rustix::fs::open(path, access | FLAGS, Mode::empty()) {
         Ok(file) => File::from(file),
         Err(Errno::NOENT) => return Ok(There::Nothing),
-        // A link, what others have closed, a folder, a socket.
+        // A symlink, an inaccessible file, a directory or a socket.
         Err(Errno::LOOP | Errno::ACCESS | Errno::PERM | Errno::ISDIR | Errno::NXIO) => {
             return Ok(There::Foreign);
         }
         Err(errno) => return Err(errno.into()),
     };
     let there = file.metadata()?;
-    // A second name may be that of any file of the caller's.
+    // A hard link could be to any of the user's files.
     let own = there.is_file() && there.nlink() <= 1 && is_us(there.uid(), path);
     Ok(if own {
         There::Own(file)
@@ -43,14 +44,14 @@ pub(super) fn look(path: &Path, access: OFlags) -> io::Result<There> {
     })
 }
 
-/// Makes a file, which nothing may stand in the way of.
+/// Creates a new file, failing if the path exists.
 pub(super) fn make(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | FLAGS;
     Ok(rustix::fs::open(path, flags, Mode::from_raw_mode(0o666))?.into())
 }
 
-/// Whether a file system calls the caller by this number. Some network file systems have one owner for all files, or another name for
-/// root: what the caller makes there tells.
+/// Returns whether `owner` is this user on the file system. Some network file systems map all users
+/// or root to another ID, so a test file is created to find out.
 fn is_us(owner: u32, path: &Path) -> bool {
     let made = || tempfile::tempfile_in(super::folder(path))?.metadata();
     owner == rustix::process::geteuid().as_raw() || made().is_ok_and(|made| made.uid() == owner)

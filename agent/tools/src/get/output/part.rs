@@ -1,4 +1,4 @@
-//! The first bytes of a file on disk, and which version they are of.
+//! A partial download on disk, and its version.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -14,20 +14,20 @@ use super::own::{self, There};
 use super::{OutputError, Target, folder};
 use crate::get::check::Check;
 
-/// Names that a part may have. Calls that write the same file at the same time have a part each, and the last one's file stays; a name
-/// that somebody else has taken is left to him.
+/// The number of names that a partial file can have. Concurrent calls for the same file each use
+/// their own, and the last to finish wins. Names that other users own are skipped.
 const PLACES_MAX: usize = 16;
 
-/// Bytes of a name that file systems take; longer names are cut in the name of the part.
+/// The longest file name that file systems accept. A longer part name is replaced by a hash.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Bytes that are read at a time to be hashed.
+/// The buffer size for hashing.
 const READ_BYTES: usize = 1024 * 1024;
 
-/// Bytes of a state that are read: an entity tag is the only long thing in it.
+/// The size limit for a state file. Only the entity tag can be long.
 const STATE_BYTES_MAX: u64 = 64 * 1024;
 
-/// What a part is of. Whoever cannot read it begins again.
+/// Identifies a partial file's contents. If it is unreadable, the download starts over.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct State {
     /// A hash of the URL, which may hold a secret.
@@ -35,11 +35,11 @@ struct State {
     /// The source's validator.
     version: String,
     length: Option<u64>,
-    /// Since which start of the machine. What was written before a power cut may not be on the disk.
+    /// The boot ID. Data written before a power cut may not have reached the disk.
     boot: String,
 }
 
-/// What there is of a file; at first, what an earlier call has left.
+/// The bytes held so far, initially those of an earlier call.
 #[derive(Debug, Default)]
 pub(super) struct Held {
     pub(super) bytes: u64,
@@ -47,14 +47,14 @@ pub(super) struct Held {
     pub(super) version: Option<FileVersion>,
 }
 
-/// A part that only this call writes.
+/// A partial file that only this call writes.
 pub(super) struct Part {
     target: PathBuf,
     path: PathBuf,
     state: PathBuf,
     file: File,
     url: String,
-    /// Whether the files stay when this call ends: another one can go on with them, or they have another name by now.
+    /// Whether to keep the files on drop, because they are resumable or already renamed.
     stays: bool,
 }
 
@@ -73,7 +73,7 @@ impl Part {
             }
             if let Some(file) = lock(&path).map_err(|source| OutputError::write(&path, source))? {
                 let held = held(&file, &state, &url).unwrap_or_default();
-                // Whatever an earlier call has left is touched only by an answer.
+                // Keep an earlier call's data until a response arrives.
                 let stays = file.metadata().is_ok_and(|part| part.len() > 0);
                 return Ok((
                     Self {
@@ -90,8 +90,8 @@ impl Part {
         }
         let first = beside(target, 1, "part");
         let source = io::Error::other(format!(
-            "{} and {} more names for its part are taken, by calls that run or by files that are not yours: write to another folder, or \
-             have those removed",
+            "{} and {} more names for the partial file are taken by running calls or by files that \
+             are not yours: write to another directory, or have them removed",
             first.display(),
             PLACES_MAX - 1
         ));
@@ -103,7 +103,7 @@ impl Part {
         version: Option<&FileVersion>,
         length: Option<u64>,
     ) -> Result<(), OutputError> {
-        // Neither old bytes with a new state nor the reverse, whenever the machine stops.
+        // This order never pairs old bytes with a new state or the reverse, even after a crash.
         self.stays = false;
         let _ = fs::remove_file(&self.state);
         self.file
@@ -135,7 +135,7 @@ impl Part {
         cut.map(|_| ()).map_err(|error| self.failed(error))
     }
 
-    /// Reads the first `position` bytes, and stands behind them then.
+    /// Reads the first `position` bytes and leaves the cursor after them.
     pub(super) fn read(
         &mut self,
         position: u64,
@@ -160,7 +160,7 @@ impl Part {
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), OutputError> {
         self.file.write_all(bytes).map_err(|error| {
-            // A full disk is everybody's trouble.
+            // Delete the part, because a full disk affects other programs too.
             self.stays = false;
             self.failed(error)
         })
@@ -170,16 +170,17 @@ impl Part {
         self.stays = false;
         check.verify()?;
         let named = self.file.sync_all().and_then(|()| {
-            // Before the part's name is free for another call, which has a state of its own.
+            // Remove this first: once the part's name is free, another call may write its own
+            // state.
             let _ = fs::remove_file(&self.state);
             if !is_at(&self.file, &self.path)? {
-                return Err(io::Error::other("its part was replaced by somebody else"));
+                return Err(io::Error::other("the partial file was replaced by another process"));
             }
             fs::rename(&self.path, &self.target)
         });
         named.map_err(|source| OutputError::write(&self.target, source))?;
         self.stays = true;
-        // The new name is on the disk only with its folder.
+        // The rename is only durable once the directory is synced.
         let kept = File::open(folder(&self.target)).and_then(|folder| folder.sync_all());
         kept.map_err(|source| OutputError::write(&self.target, source))
     }
@@ -211,7 +212,7 @@ impl Drop for Part {
     }
 }
 
-/// The name of a file beside the target. A name that would be too long becomes a hash.
+/// Returns a path next to the target. A name that would be too long is replaced by a hash.
 fn beside(target: &Target, place: usize, what: &str) -> PathBuf {
     let number = if place == 1 {
         String::new()
@@ -230,7 +231,7 @@ fn beside(target: &Target, place: usize, what: &str) -> PathBuf {
     target.path().with_file_name(name)
 }
 
-/// Opens a part and locks it; none if another call has it, or somebody else its name.
+/// Opens and locks a partial file. Returns `None` if another call holds it or the name is foreign.
 fn lock(path: &Path) -> io::Result<Option<File>> {
     loop {
         let file = match own::look(path, OFlags::RDWR)? {
@@ -244,24 +245,24 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Ok(None),
-            // Some network file systems have no locks. Then it is the caller's care.
+            // Some network file systems have no locks. The user must then avoid concurrent calls.
             Err(TryLockError::Error(_)) => return Ok(Some(file)),
         }
-        // Whoever had it may have published or deleted it in between.
+        // The previous holder may have renamed or deleted it in the meantime.
         if is_at(&file, path)? {
             return Ok(Some(file));
         }
     }
 }
 
-/// Whether a file still has its name.
+/// Returns whether `path` still refers to `file`.
 fn is_at(file: &File, path: &Path) -> io::Result<bool> {
     let own = file.metadata()?;
     Ok(fs::symlink_metadata(path)
         .is_ok_and(|there| (there.dev(), there.ino()) == (own.dev(), own.ino())))
 }
 
-/// What a part holds, if its state is known.
+/// Returns the contents of a partial file, if its state is valid.
 fn held(file: &File, state: &Path, url: &str) -> Option<Held> {
     let mut text = Vec::new();
     let There::Own(state) = own::look(state, OFlags::RDONLY).ok()? else {
@@ -285,7 +286,7 @@ fn held(file: &File, state: &Path, url: &str) -> Option<Held> {
     })
 }
 
-/// What the kernel calls this start of the machine; empty if it does not say.
+/// Returns the kernel's boot ID, or an empty string if it is unavailable.
 fn boot() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .unwrap_or_default()

@@ -1,4 +1,4 @@
-//! Files appear whole and right or not at all, and what came of them is found again.
+//! Files appear complete and verified or not at all, and partial downloads resume.
 
 #![allow(clippy::unwrap_used)]
 
@@ -19,7 +19,7 @@ fn names(folder: &Path) -> Vec<String> {
     names
 }
 
-/// Ends a call early: what is on its way to the disk gets there.
+/// Ends a call early, after its queued writes have reached the disk.
 async fn leave(sink: Sink) {
     drop(sink.orders);
     sink.writer.await.unwrap().unwrap();
@@ -46,7 +46,7 @@ async fn a_file_has_its_name_when_it_is_whole_and_right() {
         ),
         (b"abc".to_vec(), vec!["file".to_owned()])
     );
-    // What stood there stays if the next one is wrong.
+    // The existing file survives a download with the wrong hash.
     let mut sink = Sink::open(&target, "u", &[right]).unwrap();
     sink.begin(tag("\"2\""), Some(3)).await.unwrap();
     sink.write("abd".into()).await.unwrap();
@@ -72,7 +72,7 @@ async fn a_part_is_found_again_by_who_wants_the_same() {
     leave(sink).await;
     assert_eq!(names(folder.path()), ["f.darter-part", "f.darter-state"]);
 
-    // Another URL begins anew, and takes nothing away before it has an answer.
+    // Another URL starts over, but removes nothing before it has a response.
     let other = Sink::open(&target, "v", &[]).unwrap();
     assert!(other.held().is_none());
     leave(other).await;
@@ -95,7 +95,7 @@ async fn calls_for_one_file_do_not_write_into_each_others_parts() {
         sink.begin(tag("\"1\""), None).await.unwrap();
         sink.write(text.into()).await.unwrap();
     }
-    // Each has a part and its state as soon as its thread comes to it.
+    // Each gets a part and a state file once its thread runs.
     while names(folder.path()).len() < 6 {
         tokio::task::yield_now().await;
     }
@@ -125,12 +125,12 @@ async fn what_cannot_be_gone_on_with_does_not_stay() {
     assert!(names(folder.path()).is_empty());
 }
 
-/// In a shared folder somebody else may have these names already.
+/// In a shared directory, another user may already own these names.
 #[tokio::test]
 async fn what_is_somebody_elses_is_neither_written_nor_believed() {
     let top = tempfile::tempdir().unwrap();
     let victim = top.path().join("victim");
-    // Puts something in the place of a file that would be gone on with.
+    // Replaces a resumable file with a foreign entry.
     type Foreign<'a> = (&'a str, Box<dyn Fn(&Path) + 'a>);
     let mut cases: Vec<Foreign<'_>> = vec![
         (
@@ -234,9 +234,9 @@ fn names_that_are_no_files_are_refused_at_once() {
     let folder = tempfile::tempdir().unwrap();
     for (path, wrong) in [
         (folder.path(), "is a folder"),
-        (Path::new("-"), "cannot go to standard output"),
-        (Path::new("/dev/null"), "is no regular file"),
-        (&folder.path().join("new/"), "names no file"),
+        (Path::new("-"), "cannot write to standard output"),
+        (Path::new("/dev/null"), "is not a regular file"),
+        (&folder.path().join("new/"), "has no file name"),
     ] {
         let refused = Target::new(path).unwrap_err().to_string();
         assert!(refused.contains(wrong), "{refused}");
@@ -246,7 +246,7 @@ fn names_that_are_no_files_are_refused_at_once() {
         Target::new(&folder.path().join("file/below")),
         Err(OutputError::Write { .. })
     ));
-    // Its part has another name, or it had none.
+    // The part of a long name is named differently, or it could not exist.
     let long = Target::new(&folder.path().join("a".repeat(255))).unwrap();
     assert!(Part::open(&long, "u").is_ok());
 }

@@ -1,8 +1,8 @@
-//! Through the agent, as long as that helps.
+//! Tests of downloads through the agent and the fallback to the source.
 
 use super::*;
 
-/// A source and an agent, which answers a request for the source's file as `by_agent` says.
+/// Starts a source and an agent that responds with `by_agent`.
 async fn both(
     file: Arc<[u8]>,
     by_agent: impl Fn(&Seen) -> Reply + Send + Sync + 'static,
@@ -18,7 +18,8 @@ async fn the_agent_is_told_what_the_file_is_and_gives_it() {
     let path = folder.path().join("f");
     let body = file(300_000);
     let status = Origin::start(|_| {
-        let said = br#"{"task":"t","bytes":300000,"held":300000,"from_peers":200000,"from_source":100000}"#;
+        let said =
+            br#"{"task":"t","bytes":300000,"held":300000,"from_peers":200000,"from_source":100000}"#;
         Reply::Say(reply(200, &[], said))
     })
     .await;
@@ -31,7 +32,7 @@ async fn the_agent_is_told_what_the_file_is_and_gives_it() {
         ))
     })
     .await;
-    // https as well is asked for by its whole URL: the agent has the connection, and nobody else needs one.
+    // https also uses the absolute URL, so only the agent connects to the source.
     let url = origin.url("/f?v=1&Sig=x").replace("http://", "https://");
     let ran = fetch(
         &url,
@@ -134,7 +135,7 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
             [from_byte],
             "{what}"
         );
-        // And the source is not asked where the caller forbids it.
+        // There is no fallback if the user forbids it.
         std::fs::remove_file(&path).unwrap();
         if what != "stalls" {
             let ran = fetch(&origin.url("/f"), &path, &format!("{line} --notbs")).await;
@@ -145,7 +146,7 @@ async fn whatever_goes_wrong_with_the_agent_the_source_goes_on_from_there() {
     }
 }
 
-/// A wrong password is not tried a second time: that may lock an account.
+/// A wrong password is not retried, because that may lock an account.
 #[tokio::test]
 async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
     let folder = tempfile::tempdir().unwrap();
@@ -160,7 +161,8 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
         (403, &[], b"", 0),
         (403, &own, b"403 Forbidden\n", 0),
         (429, &[], b"slowly", 0),
-        // The agent's own words: it does not connect there, and its users may. And a source of which it may see another one.
+        // The agent's own refusal to dial a host that its users may reach, and a source that it may
+        // resolve differently.
         (403, &own, b"127.0.0.1:80 did not answer\n", 1),
         (404, &[], b"", 1),
     ];
@@ -197,7 +199,7 @@ async fn what_the_source_refuses_through_the_agent_is_not_asked_again() {
             );
         }
     }
-    // Azure's signatures hold for the caller's request alone, and the agent asks for ranges of its own.
+    // Azure's signatures only cover the user's request, and the agent requests its own ranges.
     let (origin, _agent, line) = both(file(3), |_| Reply::Say(reply(403, &[], b""))).await;
     fetch(
         &origin.url("/f"),

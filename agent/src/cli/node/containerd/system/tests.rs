@@ -1,4 +1,5 @@
-//! Each version of containerd with the configuration that it writes itself (`containerd config default`), as far as registries go.
+//! Tests each containerd version with the registry settings that `containerd config default`
+//! writes.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
 
@@ -7,15 +8,18 @@ use std::fs;
 use super::*;
 
 /// Versions 1.6 and 1.7.
-const V1: &str = "version = 2\ndisabled_plugins = []\nimports = []\n\n[plugins]\n\n  [plugins.\"io.containerd.grpc.v1.cri\"]\n    \
-                  stats_collect_period = 10\n\n    [plugins.\"io.containerd.grpc.v1.cri\".registry]\n      config_path = \"\"\n\n      \
-                  [plugins.\"io.containerd.grpc.v1.cri\".registry.configs]\n\n      \
-                  [plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors]\n\n[ttrpc]\n  uid = 0\n";
+const V1: &str =
+    "version = 2\ndisabled_plugins = []\nimports = []\n\n[plugins]\n\n  \
+     [plugins.\"io.containerd.grpc.v1.cri\"]\n    stats_collect_period = 10\n\n    \
+     [plugins.\"io.containerd.grpc.v1.cri\".registry]\n      config_path = \"\"\n\n      \
+     [plugins.\"io.containerd.grpc.v1.cri\".registry.configs]\n\n      \
+     [plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors]\n\n[ttrpc]\n  uid = 0\n";
 
 /// Versions 2.0 and 2.1.
-const V2: &str = "version = 3\n\n[plugins]\n  [plugins.'io.containerd.cri.v1.images']\n    snapshotter = 'overlayfs'\n\n    \
-                  [plugins.'io.containerd.cri.v1.images'.registry]\n      config_path = ''\n\n  \
-                  [plugins.'io.containerd.grpc.v1.cri']\n    disable_tcp_service = true\n";
+const V2: &str =
+    "version = 3\n\n[plugins]\n  [plugins.'io.containerd.cri.v1.images']\n    snapshotter = \
+     'overlayfs'\n\n    [plugins.'io.containerd.cri.v1.images'.registry]\n      config_path = \
+     ''\n\n  [plugins.'io.containerd.grpc.v1.cri']\n    disable_tcp_service = true\n";
 
 fn settings(text: Option<&str>) -> Settings {
     let folder = tempfile::tempdir().unwrap();
@@ -26,7 +30,7 @@ fn settings(text: Option<&str>) -> Settings {
     Settings::read(&Root::new(folder.path()), &[CONFIG.into()]).unwrap()
 }
 
-/// What has to be done, and which folder is the one that several are taken for.
+/// Returns the required steps and the misread directory list.
 fn told(version: Option<Version>, text: Option<&str>) -> (String, Option<PathBuf>) {
     let lookup = lookup_of(version, &settings(text)).unwrap();
     assert_eq!(lookup.folders[0], Path::new(CERTS));
@@ -37,7 +41,8 @@ fn told(version: Option<Version>, text: Option<&str>) -> (String, Option<PathBuf
 fn a_default_file_is_good_or_one_line_makes_it_so() {
     let line = |at: usize| {
         format!(
-            "write config_path = \"{CERTS}\" in line {at} of {CONFIG}, then systemctl restart containerd"
+            "write config_path = \"{CERTS}\" in line {at} of {CONFIG}, then systemctl restart \
+             containerd"
         )
     };
     for version in [(1, 6, 20), (1, 7, 36)] {
@@ -54,7 +59,7 @@ fn a_default_file_is_good_or_one_line_makes_it_so() {
             "{version:?}"
         );
     }
-    // A file of an earlier version, or none, with a containerd that looks unasked.
+    // An older file, or none, with a containerd that has a default `config_path`.
     for (version, text) in [
         ((2, 2, 1), Some(V1)),
         ((2, 2, 2), Some(V2)),
@@ -68,14 +73,14 @@ fn a_default_file_is_good_or_one_line_makes_it_so() {
             "{version:?}"
         );
     }
-    // Its own.
+    // The file that this version writes itself.
     let own = V2.replace("''", &format!("'{UNASKED}'"));
     assert_eq!(
         told(Some((2, 3, 0)), Some(&own)),
         (String::new(), Some(UNASKED.into()))
     );
     assert_eq!(told(Some((2, 0, 0)), Some(&own)), (String::new(), None));
-    // Another host's version is not known.
+    // Another host's version is unknown.
     let (effect, one) = told(None, Some(V1));
     assert!(
         effect.starts_with("if containerd is older than version 2.2"),
@@ -84,7 +89,7 @@ fn a_default_file_is_good_or_one_line_makes_it_so() {
     assert_eq!(one, Some(UNASKED.into()));
 }
 
-/// Whatever the file looks like, what is said makes it one that containerd reads, and changes nothing else.
+/// For any file, the suggested edit makes containerd read the directory and changes nothing else.
 #[test]
 fn what_is_said_leaves_a_file_that_holds() {
     let cri = "[plugins.\"io.containerd.grpc.v1.cri\"";
@@ -205,7 +210,8 @@ fn versions_are_read_as_containerd_tells_them() {
             Some((1, 6, 20)),
         ),
         (
-            "containerd github.com/containerd/containerd/v2 v2.2.0 1c4457e00facac03ce1d75f7b6777a7a851e5c41\n",
+            "containerd github.com/containerd/containerd/v2 v2.2.0 \
+             1c4457e00facac03ce1d75f7b6777a7a851e5c41\n",
             Some((2, 2, 0)),
         ),
         (
