@@ -1,6 +1,7 @@
-//! `darter node configure`: whatever a runtime's file says, it is refused or keeps all that it says, and undoing is exact.
+//! `darter node configure` either rejects a runtime's file or preserves all its settings, and
+//! `--undo` restores it exactly.
 //!
-//! The files stand in a folder of the target's own, in memory where the system has such a place.
+//! The files are in a temporary directory, in memory if the system supports that.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,15 +14,16 @@ use darter_agent::cli::node::args::{NodeConfigureArgs, Runtime};
 use darter_agent::cli::{GenCaArgs, node};
 use tempfile::TempDir;
 
-/// Where folders are in memory.
+/// A memory-backed directory.
 const MEMORY: &str = "/dev/shm";
 
 const REGISTRY: &str = "registry.example.org";
 
-const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\nregistries: {registry.example.org: {via: \
-                      \"https://a.example\"}}\nhijack: {cert: CERT, key: KEY, hosts: [registry.example.org]}\n";
+const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\n\
+    registries: {registry.example.org: {via: \"https://a.example\"}}\n\
+    hijack: {cert: CERT, key: KEY, hosts: [registry.example.org]}\n";
 
-/// Whose file is there already, and whether the agent is written into it.
+/// The runtime, the path of its existing file, and whether the command edits that file.
 const FILES: [(Runtime, &str, bool); 8] = [
     (
         Runtime::Containerd,
@@ -49,7 +51,7 @@ const FILES: [(Runtime, &str, bool); 8] = [
     ),
 ];
 
-/// The agent's CA, certificate and key.
+/// The certificate and key of the agent's CA.
 static CA: LazyLock<[String; 2]> = LazyLock::new(|| {
     let folder = folder();
     let hosts = vec![REGISTRY.parse().unwrap()];
@@ -63,7 +65,7 @@ static CA: LazyLock<[String; 2]> = LazyLock::new(|| {
     [CERT_FILE, KEY_FILE].map(|name| fs::read_to_string(folder.path().join(name)).unwrap())
 });
 
-/// A byte that says which file it is, and what it says.
+/// The input is a byte that selects the file, followed by the file's content.
 pub(crate) fn check(input: &[u8]) {
     let Some((&which, text)) = input.split_first() else {
         return;
@@ -90,7 +92,7 @@ pub(crate) fn check(input: &[u8]) {
             str::from_utf8(text).unwrap(),
             fs::read_to_string(&path).unwrap(),
         );
-        // Spaces between words of TOML may go.
+        // Whitespace between TOML tokens may change.
         let words = |line: &str| line.split_whitespace().collect::<String>();
         let mut lines = is.lines().map(words);
         let lost = was
@@ -132,7 +134,7 @@ fn args(runtime: Runtime, agent: &Path, root: &Path) -> NodeConfigureArgs {
         no_proxy: Vec::new(),
         probe: None,
         pull: None,
-        // Nobody is asked.
+        // Skip the probe.
         force: true,
         undo: false,
         root: root.to_owned(),
@@ -145,7 +147,7 @@ fn folder() -> TempDir {
         .unwrap()
 }
 
-/// Every file with what it says and its permissions, and every folder.
+/// Returns all files and directories with their contents and permissions.
 fn everything(root: &Path) -> BTreeMap<PathBuf, (Option<Vec<u8>>, u32)> {
     let (mut found, mut folders) = (BTreeMap::new(), vec![root.to_owned()]);
     while let Some(folder) = folders.pop() {
@@ -160,20 +162,28 @@ fn everything(root: &Path) -> BTreeMap<PathBuf, (Option<Vec<u8>>, u32)> {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let hosts = "# ours\nserver = \"https://registry.example.org\"\n\n# first of all\n[host.\"https://a.example\"]\n  capabilities = \
-                 [\"pull\"] # only\n  [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
-    let own = "server = 'registry.example.org'\nca = 'own.crt' # one\n[host.'http://127.0.0.1:65001']\ncapabilities = ['pull']\n";
-    let plain = "[host]\n[host.'registry.example.org:443']\nclient = [['a.pem', 'a.key'], 'b.pem']\n[host.c]";
-    let containerd = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = '/opt/a:/opt/b'\n";
+    let hosts = "# ours\nserver = \"https://registry.example.org\"\n\n# first of all\n\
+        [host.\"https://a.example\"]\n  capabilities = [\"pull\"] # only\n  \
+        [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
+    let own = "server = 'registry.example.org'\nca = 'own.crt' # one\n\
+        [host.'http://127.0.0.1:65001']\ncapabilities = ['pull']\n";
+    let plain = "[host]\n[host.'registry.example.org:443']\n\
+        client = [['a.pem', 'a.key'], 'b.pem']\n[host.c]";
+    let containerd = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\n\
+        config_path = '/opt/a:/opt/b'\n";
     let mirrors =
         "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry.mirrors.x]\nendpoint = []\n";
-    let k3s = "mirrors:\n    # theirs\n    quay.io:\n        endpoint: [https://quay.io]\nconfigs:\n  a.example: {tls: {ca_file: /a}}\n";
-    let endpoints = "mirrors:\n  'registry.example.org':\n    endpoint:\n    # itself\n    - https://a.example # last\n    rewrite: {a: b}\n";
+    let k3s = "mirrors:\n    # theirs\n    quay.io:\n        endpoint: [https://quay.io]\n\
+        configs:\n  a.example: {tls: {ca_file: /a}}\n";
+    let endpoints = "mirrors:\n  'registry.example.org':\n    endpoint:\n    # itself\n    - \
+        https://a.example # last\n    rewrite: {a: b}\n";
     let all = "mirrors:\n  \"*\":\n    endpoint: [\"https://a.example\"]\n";
-    let crio = "unqualified-search-registries = []\n[[registry]]\nprefix = \"registry.example.org\"\nlocation = \"a.example/hub\"\n\
-                [[registry.mirror]]\nlocation = \"127.0.0.1:65001\"\n";
+    let crio = "unqualified-search-registries = []\n[[registry]]\n\
+        prefix = \"registry.example.org\"\nlocation = \"a.example/hub\"\n[[registry.mirror]]\n\
+        location = \"127.0.0.1:65001\"\n";
     let daemon = r#"{"features": {"containerd-snapshotter": true}, "live-restore": true, "proxies": {"http-proxy": "x"}}"#;
-    let unit = "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\" \\\n 'C=d'\nEnvironmentFile=-/etc/default/docker\n";
+    let unit = "[Service]\nEnvironment=A=b \"NO_PROXY=.corp, 10.0.0.0/8\" \\\n 'C=d'\n\
+        EnvironmentFile=-/etc/default/docker\n";
     let files: [(u8, &[&str]); 8] = [
         (0, &[hosts, own, plain, "", "# nothing\n"]),
         (1, &[hosts, own, plain]),

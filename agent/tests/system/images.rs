@@ -1,4 +1,5 @@
-//! Images that the registry no longer gives, images that nodes keep, and the agent's own login. The lab has those with containerd.
+//! Images that the registry no longer serves, images that nodes keep, and the agent's own login.
+//! The lab has the tests that need containerd.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use serde_json::{Value, json};
 use crate::stage::{MIB, Plan, Stage, ask, private, published, run};
 use crate::{wait, wire};
 
-/// A registry with the stage's image in every repository. It answers everything with `status`, unless that is 200.
+/// Starts a registry with the stage's image in every repository. If `status` is not 200, every
+/// request fails with it.
 async fn fickle_registry(stage: &Stage, status: Arc<AtomicU16>) -> Origin {
     let image = stage.image.clone();
     let digest = image.manifest_digest().to_string();
@@ -130,7 +132,7 @@ async fn listed(stage: &Stage, at: usize) -> Vec<Value> {
         .clone()
 }
 
-/// Waits until exactly `copies` running agents have the layer on disk and keep the image, and returns them.
+/// Waits until exactly `copies` running agents store the layer and keep the image. Returns them.
 async fn keepers(stage: &Stage, copies: usize) -> Vec<usize> {
     let running: Vec<usize> = (0..stage.agents().len())
         .filter(|at| stage.agent(*at).process_id().is_some())
@@ -158,7 +160,10 @@ async fn keepers(stage: &Stage, copies: usize) -> Vec<usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
-    let overrides = json!({"repositories": {"{registry}/demo/*": {"shared": true, "keep": 2}}, "cache": {"idle": "12s"}});
+    let overrides = json!({
+        "repositories": {"{registry}/demo/*": {"shared": true, "keep": 2}},
+        "cache": {"idle": "12s"},
+    });
     let mut stage = Stage::start(Plan {
         agents: 4,
         layers: vec![2 * MIB],
@@ -247,7 +252,10 @@ async fn the_agent_logs_in_behind_via_for_reading_only_and_takes_a_new_password(
         let file = stage.cluster.directory().join("login");
         std::fs::write(&file, "puller:wrong\n").unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
-        let via = json!({"via": format!("https://{}/v2/demo", stage.registry.address()), "credentials_file": file});
+        let via = json!({
+            "via": format!("https://{}/v2/demo", stage.registry.address()),
+            "credentials_file": file,
+        });
         stage
             .restart_all(|config| config["registries"]["front.example"] = via.clone())
             .await;

@@ -1,5 +1,5 @@
-//! A record of a run: what was asked for, what was drawn, and every event, a line each. Played again it is compared line by
-//! line, so a run that goes another way than it did stops at the first event that differs.
+//! Recordings of runs: the scenario, the plan and one line per event. A replay compares line by
+//! line and stops at the first event that differs.
 
 use std::io::{BufRead, Write};
 
@@ -13,23 +13,23 @@ use super::report::Report;
 use super::scenario::Scenario;
 use super::world::World;
 
-/// The first line of a record.
+/// The first line of a recording.
 #[derive(Debug, Serialize, Deserialize)]
 struct Head {
-    /// What was asked for.
+    /// The scenario of the run.
     scenario: Scenario,
-    /// What was drawn from its seed: who begins when, who is slow, who dies.
+    /// The random choices from its seed.
     plan: Plan,
 }
 
-/// Which events are shown while a record is played again.
+/// Selects the events to show during a replay.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Filter {
-    /// Only those of this node.
+    /// Only events of this node.
     pub node: Option<NodeNumber>,
-    /// Only from this second on.
+    /// Only events from this second on.
     pub from: f64,
-    /// Nothing after this second.
+    /// No events after this second.
     pub until: Option<f64>,
 }
 
@@ -45,10 +45,10 @@ impl Filter {
     }
 }
 
-/// Plays a scenario and writes what happens.
+/// Runs a scenario and records its events.
 ///
 /// # Errors
-/// If it cannot be written; the run is lost then.
+/// Fails, and abandons the run, if the recording cannot be written.
 pub fn record(scenario: &Scenario, to: &mut impl Write) -> Result<Report> {
     let mut world = World::new(scenario);
     let head = Head {
@@ -64,10 +64,11 @@ pub fn record(scenario: &Scenario, to: &mut impl Write) -> Result<Report> {
     Ok(Report::of(&world))
 }
 
-/// Plays a record again, and hands what `filter` lets through to `show`. Ends early, without a report, where `filter` says so.
+/// Replays a recording and passes the events that match `filter` to `show`. Returns no report if
+/// `filter` ends the replay early.
 ///
 /// # Errors
-/// If it is no record, or if something else happens than is recorded: the code decides otherwise than it did.
+/// Fails if the input is not a recording, or if the run diverges because the code has changed.
 pub fn replay(
     from: impl BufRead,
     filter: Filter,
@@ -76,22 +77,22 @@ pub fn replay(
     let mut lines = from.lines();
     let first = lines.next().context("the record is empty")??;
     let head: Head =
-        serde_json::from_str(&first).context("the first line of a record says what was played")?;
+        serde_json::from_str(&first).context("the first line of the record is not a scenario")?;
     head.scenario
         .check()
         .map_err(|problems| anyhow::anyhow!("{}", problems.join("; ")))?;
     let mut world = World::new(&head.scenario);
     if world.plan != head.plan {
-        bail!("something else is drawn from this seed than was recorded");
+        bail!("this seed yields a different plan than the recorded one");
     }
     while let Some((at, event)) = world.advance() {
         let happens = line(at, &event);
         match lines.next().transpose()? {
             Some(recorded) if recorded == happens => {}
             Some(recorded) => {
-                bail!("something else happens:\n  recorded {recorded}\n  now      {happens}")
+                bail!("the replay diverges:\n  recorded {recorded}\n  now      {happens}")
             }
-            None => bail!("the record ends, and still something happens:\n  {happens}"),
+            None => bail!("the record ends before the run does:\n  {happens}"),
         }
         if filter.is_over(at) {
             return Ok(None);
@@ -102,7 +103,7 @@ pub fn replay(
         world.happen(event);
     }
     match lines.next().transpose()? {
-        Some(recorded) => bail!("nothing happens any more, and more is recorded:\n  {recorded}"),
+        Some(recorded) => bail!("the run ends before the record does:\n  {recorded}"),
         None => Ok(Some(Report::of(&world))),
     }
 }

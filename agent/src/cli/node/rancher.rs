@@ -85,7 +85,7 @@ pub(super) fn plan(setup: &Setup<'_>, kind: Containerd) -> anyhow::Result<Plan> 
             .with_context(|| {
                 format!(
                     "{} cannot be edited automatically. Add the agent there by hand, before other \
-                 endpoints, and run this again:\nmirrors:\n{lines}",
+                     endpoints, and run this again:\nmirrors:\n{lines}",
                     path.display()
                 )
             })?;
