@@ -18,16 +18,22 @@ pub(super) const PUBLIC_MODE: u32 = 0o644;
 /// Returns [`io::ErrorKind::AlreadyExists`] if the file exists and `overwrite` is false, or any
 /// other I/O error. An existing file is left intact.
 pub(super) fn write(path: &Path, text: &str, mode: u32, overwrite: bool) -> io::Result<()> {
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
+    persist(stage(path, text, mode)?, path, overwrite)
+}
+
+/// Writes the contents for `path` to a temporary file beside it.
+pub(super) fn stage(path: &Path, text: &str, mode: u32) -> io::Result<NamedTempFile> {
     // `tempfile` creates it with mode 0600.
-    let mut file = NamedTempFile::new_in(folder)?;
+    let mut file = NamedTempFile::new_in(directory(path))?;
     file.write_all(text.as_bytes())?;
     file.as_file()
         .set_permissions(Permissions::from_mode(mode))?;
     file.as_file().sync_all()?;
+    Ok(file)
+}
+
+/// Renames a staged file to `path`.
+pub(super) fn persist(file: NamedTempFile, path: &Path, overwrite: bool) -> io::Result<()> {
     if overwrite {
         file.persist(path)
     } else {
@@ -35,7 +41,12 @@ pub(super) fn write(path: &Path, text: &str, mode: u32, overwrite: bool) -> io::
     }
     .map_err(|error| error.error)?;
     // The rename is only durable once the directory is synced.
-    File::open(folder)?.sync_all()
+    File::open(directory(path))?.sync_all()
+}
+
+fn directory(path: &Path) -> &Path {
+    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
 }
 
 /// Writes a file that the user requested. If it exists, the error suggests `--overwrite`.

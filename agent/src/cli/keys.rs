@@ -39,8 +39,8 @@ const KEY_MODE: u32 = 0o600;
 /// Creates `ca.crt` and `ca.key` in a directory. Only the owner can read the key.
 ///
 /// # Errors
-/// Fails if a CA exists and `--overwrite` is not set, or if a file cannot be written. If only the
-/// certificate cannot be written, the new key is removed.
+/// Fails if a CA exists and `--overwrite` is not set, or if a file cannot be written. An existing
+/// key is then left intact.
 pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
     let (cert, key) = (args.out.join(CERT_FILE), args.out.join(KEY_FILE));
     fs::create_dir_all(&args.out)
@@ -58,11 +58,12 @@ pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
     }
     let authority = authority(&args.hosts, args.days, &host::name(), SystemTime::now());
     let (cert_pem, key_pem) = authority.context("cannot create the certificate")?;
-    file::create(&key, &key_pem, KEY_MODE, args.overwrite)?;
-    file::create(&cert, &cert_pem, file::PUBLIC_MODE, args.overwrite).inspect_err(|_| {
-        // The key is useless without its certificate and would block the next attempt.
-        let _ = fs::remove_file(&key);
-    })
+    let unwritten = || format!("cannot write the CA in {}", args.out.display());
+    let new_cert = file::stage(&cert, &cert_pem, file::PUBLIC_MODE).with_context(unwritten)?;
+    let new_key = file::stage(&key, &key_pem, KEY_MODE).with_context(unwritten)?;
+    // The key is replaced last, because the old certificate has copies in trust stores.
+    file::persist(new_cert, &cert, args.overwrite).with_context(unwritten)?;
+    file::persist(new_key, &key, args.overwrite).with_context(unwritten)
 }
 
 /// Generates a cluster secret in the format of a secret file.

@@ -194,6 +194,19 @@ fn an_existing_ca_is_not_replaced_without_being_told() {
 }
 
 #[test]
+fn a_failed_overwrite_leaves_the_old_key() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join(KEY_FILE), "old").unwrap();
+    fs::create_dir(dir.path().join(CERT_FILE)).unwrap();
+    let args = GenCaArgs {
+        overwrite: true,
+        ..args(dir.path(), "registry.example.org")
+    };
+    assert!(gen_ca(&args).is_err());
+    assert_eq!(fs::read(dir.path().join(KEY_FILE)).unwrap(), b"old");
+}
+
+#[test]
 fn a_folder_that_cannot_be_written_is_said() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
