@@ -132,11 +132,15 @@ fn list(reader: &mut Reader<'_>, entry: &Entry, path: &str) -> Option<Source> {
 fn web_url(text: &str) -> Parsed<http::Uri> {
     let url = text.parse::<http::Uri>().ok();
     let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-    let url = url.filter(|url| {
-        url.authority()
-            .is_some_and(|authority| !authority.as_str().contains('@'))
-    });
-    url.ok_or_else(|| format!("'{text}' is not a URL like https://inventory.example.org/peers"))
+    let url = url.filter(|url| url.authority().is_some_and(|it| !it.as_str().contains('@')));
+    url.ok_or_else(|| {
+        if text.contains('@') {
+            // The text may contain a password.
+            "credentials are not allowed in this URL".to_owned()
+        } else {
+            format!("'{text}' is not a URL like https://inventory.example.org/peers")
+        }
+    })
 }
 
 fn name(reader: &mut Reader<'_>, entry: &Entry, path: &str, gossip: u16) -> Option<Source> {

@@ -183,7 +183,7 @@ fn mistakes_in_sources_are_found() {
         (
             "{http: {url: \"https://me:pw@a/b\"}}",
             "1:26: discovery[0].http.url",
-            "not a URL like https://",
+            "credentials are not allowed in this URL",
         ),
         ("{dns: {}}", "1:14: discovery[0].dns.name", "missing"),
         (
