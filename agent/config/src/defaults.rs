@@ -374,7 +374,7 @@ pub(super) const KEYS: &[Key] = &[
         "seen | allow | deny. Decides which clients may pull from the cluster, by digest or tag, \
          while a registry is unreachable, rate-limiting or overloaded. seen: clients whose \
          credentials the registry accepted for this repository within the last day. This keeps \
-         restarts working and admits no new clients. docs/operations.md explains the effect on \
+         restarts working and admits no new clients. docs/images.md explains the effect on \
          tokens.",
     ),
     scalar(
@@ -397,7 +397,8 @@ pub(super) const KEYS: &[Key] = &[
         "streaming",
         "streaming | before_stream. streaming sends each piece to clients as soon as it is \
          verified, but holds back the last piece until the whole blob is verified. before_stream \
-         holds back everything, so the client waits for the full download.",
+         holds back everything, so the client waits for the full download. Files above 1 GiB are \
+         always streamed.",
     ),
     scalar(
         "drain",

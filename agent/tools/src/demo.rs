@@ -364,7 +364,7 @@ mod tests {
             enough_space(&Options {
                 size_bytes: 0,
                 agents: 1,
-                json: true
+                ..Options::default()
             })
             .is_ok()
         );

@@ -28,7 +28,7 @@ pub(crate) const TOOLS: &[&str] = &[
 
 pub(crate) const SERVICE: &str = "darter.service";
 
-/// The units to install, named as in `deploy/systemd/README.md`.
+/// The units to install, named as in `docs/install.md`.
 const UNITS: [(&str, &str); 2] = [
     (
         "darter.service",
@@ -142,7 +142,7 @@ impl Systemd {
         });
         fs::write(etc.join("config.yaml"), config.to_string())?;
         fs::copy(super::cluster::secret(world).await?, etc.join("secret"))?;
-        // Run as root, as the README describes.
+        // Run as root, as `docs/install.md` describes.
         Run::new(&world.darter)
             .args(["gen-ca", "--hosts", REGISTRY, "--out"])
             .arg(&etc)
