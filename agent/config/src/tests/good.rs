@@ -271,6 +271,7 @@ verify: before_stream
     assert!(config.hijack.hosts[0].matches("registry.example.org", 443));
     let plain = &config.registries[&"10.77.0.1:5000".parse().unwrap()];
     let expected = Registry {
+        credentials_file: None,
         insecure_http: true,
         ca_file: None,
         authorities: Vec::new(),
